@@ -1,8 +1,8 @@
 """The compiled libraries, and the choice between C and numpy for the sampling kernels.
 
-The sampling library is built from ``rows.c`` and its neighbours, and ``kernels`` calls it. Without it, numpy gives
-equal results, except that a drafter's n-gram corpus (its *phrases*) is not read and no answers can be remembered. The
-choice is made once, when this package is imported.
+The sampling library is built from ``rows.c`` and the other C files in this folder, and ``kernels`` calls it. Without
+it, numpy gives equal results, but a drafter's n-gram corpus and ``--remember-answers`` are unavailable. The choice is
+made once, when this package is imported.
 """
 
 import ctypes
@@ -19,12 +19,12 @@ INTERFACE = 12
 
 _POINTER = ctypes.c_void_p
 _SIZE = ctypes.c_int64
-_REAL = ctypes.c_double
+_DOUBLE = ctypes.c_double
 _ARGUMENTS = {
     "dspark_rows_interface": (),
     "dspark_top_rows": (_POINTER, _SIZE, _SIZE, _SIZE, _POINTER, _SIZE, _POINTER, _POINTER),
     "dspark_allocate_rows": (_POINTER, _SIZE, _SIZE, _SIZE, _POINTER, _POINTER, _POINTER),
-    "dspark_sparse_row": (_POINTER, _SIZE, _REAL, _SIZE, _POINTER, _SIZE, *(_POINTER,) * 3),
+    "dspark_sparse_row": (_POINTER, _SIZE, _DOUBLE, _SIZE, _POINTER, _SIZE, *(_POINTER,) * 3),
     "dspark_drop_zeros": (_POINTER, _SIZE, _POINTER),
     "dspark_sparse_reply": (*(_POINTER,) * 4, *(_SIZE,) * 3, *(_POINTER,) * 2),
     "dspark_dense_row": (_POINTER, *(_SIZE,) * 3, *(_POINTER,) * 2),
@@ -34,17 +34,17 @@ _ARGUMENTS = {
     "dspark_philox": (ctypes.c_uint32,) * 6,
     "dspark_repeat_draws": (*(_POINTER,) * 2, _SIZE, _SIZE, *(_POINTER,) * 2),
     "dspark_exponentials": (_POINTER, _SIZE),
-    "dspark_target_row": (_POINTER, _SIZE, _REAL, *(_POINTER,) * 3, _SIZE),
+    "dspark_target_row": (_POINTER, _SIZE, _DOUBLE, *(_POINTER,) * 3, _SIZE),
     "dspark_block_shares": (_POINTER, _SIZE, *(_POINTER,) * 2, *(_SIZE,) * 2, _POINTER),
     "dspark_block_token": (_POINTER, _SIZE, _POINTER, *(_SIZE,) * 2, *(_POINTER,) * 2),
-    "dspark_chain": (*(_POINTER,) * 2, _SIZE, _REAL, _SIZE, *(_POINTER,) * 3),
-    "dspark_phrase_candidates": (*(_POINTER,) * 3, _SIZE, _POINTER, _SIZE, _REAL),
-    "dspark_phrase_rescore": (*(_POINTER,) * 3, _SIZE, _POINTER, _SIZE, _REAL, _SIZE, _REAL),
-    "dspark_recall_path": (_POINTER, _SIZE, _SIZE, _REAL),
-    "dspark_recall_mix": (_POINTER, _POINTER, _REAL, _POINTER, _SIZE),
+    "dspark_chain": (*(_POINTER,) * 2, _SIZE, _DOUBLE, _SIZE, *(_POINTER,) * 3),
+    "dspark_phrase_candidates": (*(_POINTER,) * 3, _SIZE, _POINTER, _SIZE, _DOUBLE),
+    "dspark_phrase_rescore": (*(_POINTER,) * 3, _SIZE, _POINTER, _SIZE, _DOUBLE, _SIZE, _DOUBLE),
+    "dspark_recall_path": (_POINTER, _SIZE, _SIZE, _DOUBLE),
+    "dspark_recall_mix": (_POINTER, _POINTER, _DOUBLE, _POINTER, _SIZE),
 }
-# The interpreter lock is kept during a call. Calls are shorter than the interval at which threads switch. A call that
-# let go of the lock in the middle of a round could wait a whole interval to get it back.
+# `PyDLL` keeps the GIL during a call. Calls are shorter than Python's thread switch interval, and a call that released
+# the GIL could wait a whole interval to get it back.
 ROWS = NativeLibrarySpec("rows", INTERFACE, {name: (types, _SIZE) for name, types in _ARGUMENTS.items()}, ctypes.PyDLL)
 
 

@@ -39,16 +39,17 @@ static const int32_t MIN_MATCH_LENGTHS[ORDERS] = {1, 2, 3, 5};
 #define BIGRAM_ORDER 1
 #define MAX_CONFIDENCE_LOGIT 8.0
 
-/* Three log-linear models map the features in score_candidates() to a candidate's boost, mass and odds. They are
- * maximum-likelihood fits for SmolLM2-135M drafting for granite-3.1-1b-a400m, on 120 greedy answers of three kinds. An
- * MLP on three times as many features did not raise the acceptance rate. */
+/* Three log-linear models map the features in score_candidates() to a candidate's boost and mass (see `Candidates`),
+ * and to its odds of being the next token. They are maximum-likelihood fits for SmolLM2-135M drafting for
+ * granite-3.1-1b-a400m, on 120 greedy answers of three kinds. An MLP on three times as many features did not raise the
+ * acceptance rate. */
 static const float BOOST_WEIGHTS[FEATURES] = {-0.74f, 0.09f, 0.40f, 0.62f, 0.36f, 0.20f};
 static const float MASS_WEIGHTS[FEATURES] = {-2.26f, 0.76f, 1.05f, -0.04f, 0.94f, -0.40f};
 static const float ODDS_WEIGHTS[FEATURES] = {-0.32f, 0.72f, 0.51f, 0.19f, 0.68f, -0.39f};
-/* The next two constants shape a feature of those models, so changing either needs a new fit.
+/* The next two constants affect a feature of those models, so changing either needs a new fit.
  *
- * A match's weight grows with its length only up to this many tokens. Further ones already count in equal_tokens, which
- * is squared, so without a cap one long match would drown out many shorter ones that agree with each other. */
+ * A match's weight is equal_tokens^2 * min(its length, this cap). Without the cap, one long match would outweigh many
+ * shorter ones that agree with each other. */
 #define MAX_WEIGHTED_MATCH_LENGTH 4
 /* Additive smoothing: the weight that is set aside for tokens which followed no match. Without it, a lone unigram match
  * of weight 1 would give its token the whole share, just as a long match does. */
@@ -84,7 +85,7 @@ typedef struct {
     int32_t token;
     int32_t bigram_matches; /* how often it followed a match of at least two tokens */
     int32_t match_length;   /* the longest match that it followed */
-    int32_t equal_tokens;   /* the most tokens before it that equalled the suffix's, even with mismatches between */
+    int32_t equal_tokens;   /* the most tokens before it that equalled the suffix's, not only consecutive ones */
     float weight;           /* the sum of its matches' weights */
 } Continuation;
 
@@ -105,18 +106,18 @@ MULTIVERSIONED static int32_t mark_matches(const int32_t *restrict tokens, const
 {
     const int32_t last = suffix[SUFFIX_TOKENS - 1];
     const int32_t earlier = suffix[SUFFIX_TOKENS - 1 - distance];
-    const int32_t *before = tokens - distance;
+    const int32_t *earlier_tokens = tokens - distance;
     int32_t any = 0;
     for (int i = 0; i < SCAN_TOKENS; i++)
-        any |= marks[i] = (tokens[i] == last) & (before[i] == earlier);
+        any |= marks[i] = (tokens[i] == last) & (earlier_tokens[i] == earlier);
     return any;
 }
 
-/* Measure the match that ends at `match_end`, and credit it to the token after it. A short match is ignored once its
- * order is full. */
+/* Measure the match that ends at `match_end`, and add it to the statistics of the token after it. A match that is too
+ * short for `search->min_order` is ignored. */
 static void record_match(Search *search, const int32_t *match_end)
 {
-    const int32_t *before = match_end - (SUFFIX_TOKENS - 1);
+    const int32_t *earlier_tokens = match_end - (SUFFIX_TOKENS - 1);
     int32_t match_length = 0;
     int32_t equal_tokens = 0;
     int32_t index = 0;
@@ -127,7 +128,7 @@ static void record_match(Search *search, const int32_t *match_end)
     if (search->min_order == ORDERS || match_length < MIN_MATCH_LENGTHS[search->min_order])
         return;
     for (int i = 0; i < SUFFIX_TOKENS; i++)
-        equal_tokens += before[i] == search->suffix[i];
+        equal_tokens += earlier_tokens[i] == search->suffix[i];
     equal_tokens = equal_tokens > match_length ? equal_tokens : match_length;
     while (index < search->continuation_count && search->continuations[index].token != match_end[1])
         index++;
@@ -162,8 +163,8 @@ static void scan_answers(const Recall *recall, Search *search)
         const int32_t *tokens = recall->answers + from;
         const int32_t prefilter_distance = distance < since_start ? distance : since_start;
         const int32_t has_marks = mark_matches(tokens, search->suffix, prefilter_distance, marks);
-        /* When all orders are full, nothing more is recorded, but the scan still goes on to the oldest answer. A break
-         * would make a lookup faster after common tokens, and then dropping late replies would bias the output. */
+        /* When all orders are full, nothing more is recorded, but the scan continues to the oldest answer. With a
+         * break, the time would depend on the drafted tokens, so a verifier that drops late replies would be biased. */
         if (!has_marks || search->min_order == ORDERS)
             continue;
         for (int i = SCAN_TOKENS - 1; i >= 0; i--)

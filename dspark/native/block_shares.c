@@ -12,9 +12,8 @@
  * The token must be emitted with the mass w a in total. Its "share" K c w' is the part that comes from being drafted
  * and accepted. The rest, w a - K c w', is its mass in the residual distribution, which is sampled after a rejection.
  *
- * The inputs are checked so that no value exceeds 2**120. Without 128-bit integers in the compiler, both functions of
- * block verification return REFUSED. The conventions of rows.h apply, and dspark/native/kernels.py is the only
- * caller. */
+ * The inputs are checked so that no value exceeds 2**120. If the compiler has no 128-bit integers, the functions return
+ * REFUSED, and the caller (dspark/native/kernels.py) falls back to Python. */
 
 #include "rows.h"
 
@@ -107,7 +106,7 @@ EXPORT int64_t dspark_block_token(const int64_t *tickets, int64_t vocab_size, co
             return REFUSED;
         const uint128 share = i < entries ? load_uint128(shares[2 * i], shares[2 * i + 1]) : 0;
         const uint128 mass = (uint128)weight * sum_tickets(tickets + first, stop - first) - share;
-        if (mass > remaining) {
+        if (mass > remaining) { /* The token is in this range, so go through it token by token. */
             for (uint128 token_mass;
                  first < stop - 1 && (token_mass = (uint128)weight * (uint64_t)tickets[first]) <= remaining; first++)
                 remaining -= token_mass;

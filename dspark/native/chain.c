@@ -4,10 +4,11 @@
  * logits of a DSpark drafter, and mirrors `BlockDrafter`. Those classes are the reference and the fallback.
  *
  * As in Python, the drafter never sees a random number, and a position's confidence is fixed before its token is
- * sampled. The verifier may cut a chain short by its confidences, which would otherwise bias the output.
+ * sampled. The verifier may drop drafts of low confidence, which is unbiased only if a confidence does not depend on
+ * its token.
  *
  * The *anchor* is a request's last committed token. A *chain* is the anchor followed by the draft tokens so far. A
- * *forced token* is drafted with probability 1. rows.h has the conventions.
+ * *forced token* is drafted with probability 1. REFUSED makes the caller fall back to Python.
  */
 
 #include <math.h>
@@ -28,8 +29,8 @@ typedef struct {
 
 /* Sample `depth` draft tokens one after the other, each by top-k sampling at a temperature > 0.
  *
- * The outputs ids[depth][top_k] and counts[depth][top_k] are the draft distributions, padded with zeros. See
- * sample_draft_index() for `philox_inputs`. Returns 0 or REFUSED. */
+ * The outputs ids[depth][top_k] and counts[depth][top_k] are the draft distributions, as integers that sum to 2**24,
+ * padded with zeros. `philox_inputs` is the random generator's counter and key. Returns 0 or REFUSED. */
 EXPORT int64_t dspark_chain(const Sampler *sampler, DraftSource *source, int64_t depth, double temperature,
                             int64_t top_k, const uint32_t *philox_inputs, int32_t *ids, int64_t *counts)
 {
@@ -84,7 +85,7 @@ typedef struct {
 typedef struct {
     DraftSource source;
     Heads heads;
-    struct Phrases *phrases;              /* the n-gram rescorer of phrases.c */
+    struct Phrases *phrases;              /* the n-gram rescorer (phrases.c), which adjusts the logits */
     const float *phrase_confidence_logit; /* where `phrases` stores its confidence */
     const float *base_logits;             /* [depth][padded_vocab_size] */
     const float *hidden;                  /* [depth][hidden_size] */

@@ -24,12 +24,12 @@ Int32s = NDArray[np.int32]
 Int64s = NDArray[np.int64]
 Uint64s = NDArray[np.uint64]
 
-# These mirror GROUP_SIZE and MAX_SHORT_ROW in rows.c, which checks its arguments against them again.
+# These mirror rows.c, whose top-k first takes the maximum of each group of logits, and which limits a sparse row's k.
 _GROUP_SIZE = 32
 _MAX_SHORT_ROW = 1024
 _MAX_LENGTH = 2**31 - 1  # The kernels return indices as int32.
-_MAX_MASS = 2**29  # the largest `total_counts` that dspark_allocate_rows in rows.c takes
-_MAX_WEIGHT = 2**60  # the sum of a row's tickets
+_MAX_TOTAL_COUNTS = 2**29  # the limit of dspark_allocate_rows in rows.c
+_TOTAL_TICKETS = 2**60
 
 _OBJECT_HEADER_BYTES = object.__basicsize__
 _word_at = c_size_t.from_address
@@ -45,9 +45,9 @@ class NativeDraftSource(Structure):
 
 
 def share_rows(run: int, threads: int) -> None:
-    """Compute each target distribution with `threads` threads from now on, which gives the same bits.
+    """Compute each target distribution with `threads` threads from now on. The results do not change.
 
-    `run` is the address of the C function that runs work on the forward pass's thread pool.
+    `run` is the address of `dspark_threadpool_run`, which runs work on the forward pass's thread pool.
     """
     global _thread_pool
     _thread_pool = (run, threads)
@@ -76,13 +76,14 @@ def target_row(logits: Array, temperature: float) -> Int64s | None:
 
 
 def block_shares(tickets: Int64s, ids: Int32s, counts: Int64s, weight: int) -> Uint64s | None:
-    """Return each token's share in block verification, as `block_shares.c` defines it, followed by their sum.
+    """Return the mass with which block verification accepts each token of a draft distribution, and then their sum.
 
-    The shares have 128 bits, so the result is uint64[entries + 1, 2], with the low word first.
+    `weight` is the acceptance probability of the earlier drafts, in tickets. `block_shares.c` has the formula. The
+    masses (*shares*) have 128 bits, so the result is uint64[entries + 1, 2], with the low word first.
     """
     library = native.choice().library
     has_right_types = tickets.dtype == counts.dtype == np.int64 and ids.dtype == np.int32
-    if library is None or not (has_right_types and 0 <= weight <= _MAX_WEIGHT):
+    if library is None or not (has_right_types and 0 <= weight <= _TOTAL_TICKETS):
         return None
     tickets = _contiguous(tickets)
     ids = _contiguous(ids)
@@ -95,12 +96,12 @@ def block_shares(tickets: Int64s, ids: Int32s, counts: Int64s, weight: int) -> U
 
 
 def block_token(tickets: Int64s, ids: Int32s, weight: int, shares: Uint64s, uniform: int) -> int | None:
-    """Return the first token whose cumulative mass is above `uniform`.
+    """Sample block verification's residual distribution, by inverse CDF with the random integer `uniform`.
 
     `shares` is what `block_shares` returned for the same arguments.
     """
     library = native.choice().library
-    if library is None or not 0 <= uniform <= _MAX_WEIGHT**2:
+    if library is None or not 0 <= uniform <= _TOTAL_TICKETS**2:
         return None
     tickets = _contiguous(tickets)
     ids = _contiguous(ids)
@@ -188,7 +189,7 @@ def allocate(weights: Array, mass: int) -> Int64s | None:
     rows, length = weights.shape
     if library is None or weights.dtype != np.float64:
         return None
-    if not (1 <= length <= _MAX_LENGTH and 1 <= mass <= _MAX_MASS):
+    if not (1 <= length <= _MAX_LENGTH and 1 <= mass <= _MAX_TOTAL_COUNTS):
         return None
     weights = _contiguous(weights)
     counts = np.empty((rows, length), np.int64)

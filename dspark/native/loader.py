@@ -26,9 +26,9 @@ class LibraryError(Exception):
 
 @dataclass(frozen=True, slots=True)
 class NativeLibrarySpec:
-    """What this code expects of the shared object `_NAME`, whose `dspark_NAME_interface()` must return `interface`.
+    """Describes the shared library `_{name}`, whose function `dspark_{name}_interface()` must return `interface`.
 
-    As the `opener`, `ctypes.CDLL` releases the GIL during a call, and `ctypes.PyDLL` keeps it.
+    `opener` is `ctypes.CDLL`, which releases the GIL during a call, or `ctypes.PyDLL`, which keeps it.
     """
 
     name: str

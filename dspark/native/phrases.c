@@ -35,7 +35,7 @@ enum {
     FEATURES = 28, /* the MLP's input size */
     HIDDEN = 32,   /* the MLP's hidden size */
     OUTPUTS = 4,   /* the logit change for greedy and for sampled requests, then the confidence logit for each */
-    /* The middle term bounds the text's tokens: MATCHES_PER_ORDER, and at most MAX_MATCH_TOKENS longest matches. */
+    /* The terms bound the distinct next tokens from the network, from search_text() and from the corpus. */
     MAX_CONTINUATIONS = NETWORK_CANDIDATES + 2 * MATCHES_PER_ORDER + ORDERS * MATCHES_PER_ORDER
 };
 /* Features take a logit relative to the largest one, and clamp it to this minimum. */
@@ -56,7 +56,7 @@ typedef struct Phrases {
     const int32_t *draft_ids;     /* [draft_vocab_size]: the target's token id of each logit */
     const float *hidden_weights;  /* [FEATURES][HIDDEN] */
     const float *output_weights;  /* [OUTPUTS][HIDDEN] */
-    const float *lead_weights;    /* [2]: the weight of the top logit's lead in the confidence, by is_sampled */
+    const float *lead_weights;    /* [2]: for greedy and sampled requests, the confidence's weight on the top-2 gap */
     /* Two scratch tables of the size vocab_size + 1, indexed by token. They are all zero between calls. */
     uint16_t *continuation_numbers; /* 1 + the token's index in Search.continuations, or 0 */
     float *topic_weights;           /* positive for the rare tokens of the request's text */
@@ -110,13 +110,13 @@ MULTIVERSIONED static void find_top_logits(const float *logits, int64_t length, 
         indices[i] = -1;
         values[i] = -INFINITY;
     }
-    for (int64_t from = 0; from < length; from += 64) {
-        const int64_t to = from + 64 < length ? from + 64 : length;
+    for (int64_t begin = 0; begin < length; begin += 64) {
+        const int64_t end = begin + 64 < length ? begin + 64 : length;
         const float threshold = values[NETWORK_CANDIDATES - 1];
-        int any = 0;
-        for (int64_t at = from; at < to; at++)
-            any |= logits[at] > threshold;
-        for (int64_t at = from; any && at < to; at++) {
+        int has_larger = 0;
+        for (int64_t at = begin; at < end; at++)
+            has_larger |= logits[at] > threshold;
+        for (int64_t at = begin; has_larger && at < end; at++) {
             int i = NETWORK_CANDIDATES - 1;
             if (!(logits[at] > values[i]))
                 continue;
@@ -158,8 +158,7 @@ static void search_text(Phrases *phrases, Search *search)
                text[at - 1 - match_length] == text[last - match_length] && text[last - match_length] != unknown)
             match_length++;
         search->text_matches++;
-        /* Limit the number of distinct tokens. A new longest match is exempt, which happens at most MAX_MATCH_TOKENS
-         * times. */
+        /* Limit the distinct tokens, except for a new longest match, which occurs at most MAX_MATCH_TOKENS times. */
         if (!phrases->continuation_numbers[text[at]] && search->continuation_count >= MATCHES_PER_ORDER &&
             match_length <= search->longest_match)
             continue;
@@ -174,19 +173,19 @@ static void search_text(Phrases *phrases, Search *search)
     }
 }
 
-/* Return the first index in [from, to) whose key is greater than `key`, or also equal with `or_equal`; else `to`. */
-static int64_t binary_search(const uint64_t *keys, int64_t from, int64_t to, uint64_t key, int or_equal)
+/* Return the first index in [begin, end) whose key exceeds `key`, or equals it if `or_equal`. Otherwise `end`. */
+static int64_t binary_search(const uint64_t *keys, int64_t begin, int64_t end, uint64_t key, int or_equal)
 {
-    while (from < to) {
-        const int64_t middle = from + (to - from) / 2;
-        __builtin_prefetch(keys + from + (to - from) / 4);
-        __builtin_prefetch(keys + middle + (to - from) / 4);
+    while (begin < end) {
+        const int64_t middle = begin + (end - begin) / 2;
+        __builtin_prefetch(keys + begin + (end - begin) / 4);
+        __builtin_prefetch(keys + middle + (end - begin) / 4);
         if (keys[middle] > key || (or_equal && keys[middle] == key))
-            to = middle;
+            end = middle;
         else
-            from = middle + 1;
+            begin = middle + 1;
     }
-    return from;
+    return begin;
 }
 
 /* Weight a corpus match by its topic similarity: the rare tokens that its context shares with the request's text. The
@@ -206,28 +205,27 @@ static void score_topic(const Phrases *phrases, Search *search, Continuation *ne
  * evenly spaced matches from that range. */
 static void search_corpus(Phrases *phrases, Search *search)
 {
-    int64_t from = 0;
-    int64_t to = phrases->key_count;
+    int64_t begin = 0;
+    int64_t end = phrases->key_count;
     uint64_t key = 0;
     for (int order = 0; order < ORDERS; order++)
         search->total_matches[order] = search->examined[order] = 0;
     search->topic_score = 0;
-    for (int order = 0; order < ORDERS && order < search->length && from < to; order++) {
+    for (int order = 0; order < ORDERS && order < search->length && begin < end; order++) {
         const int32_t token = search->text[search->length - 1 - order];
         const int32_t shift = 16 * (ORDERS - 1 - order);
         if (token == phrases->vocab_size)
             break;
         key |= (uint64_t)(token & 0xFFFF) << shift;
-        from = binary_search(phrases->keys, from, to, key, 1);
-        to = binary_search(phrases->keys, from, to, key | (((uint64_t)1 << shift) - 1), 0);
-        const int64_t total_matches = search->total_matches[order] = to - from;
+        begin = binary_search(phrases->keys, begin, end, key, /*or_equal=*/1);
+        end = binary_search(phrases->keys, begin, end, key | (((uint64_t)1 << shift) - 1), /*or_equal=*/0);
+        const int64_t total_matches = search->total_matches[order] = end - begin;
         const int32_t examined = search->examined[order] =
             (int32_t)(total_matches < MATCHES_PER_ORDER ? total_matches : MATCHES_PER_ORDER);
         int32_t next_tokens[MATCHES_PER_ORDER], positions[MATCHES_PER_ORDER];
-        /* The forward pass has evicted the index from the CPU's caches. A separate loop lets the cache misses
-         * overlap. */
+        /* The forward pass has evicted the index from the CPU caches. A separate loop overlaps the misses. */
         for (int32_t i = 0; i < examined; i++) {
-            const int64_t index = from + (2 * i + 1) * total_matches / (2 * examined);
+            const int64_t index = begin + (2 * i + 1) * total_matches / (2 * examined);
             next_tokens[i] = phrases->next_tokens[index];
             positions[i] = order ? phrases->positions[index] : TOPIC_TOKENS;
             __builtin_prefetch(phrases->continuation_numbers + next_tokens[i]);

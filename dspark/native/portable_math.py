@@ -1,4 +1,4 @@
-"""Elementary functions that give the same bits on every machine, for the numbers that decide a text.
+"""Elementary functions that are bit-identical on every machine, for constants that affect the generated text.
 
 In `math` and NumPy, the last bits depend on the C library and on the processor's vector instructions.
 `exp`, `log` and `power` compute in decimal arithmetic, which is defined digit for digit, and take tens of microseconds.

@@ -1,18 +1,17 @@
 /* Kernels for draft distributions: top-k, rounding to integer counts, validation and sampling.
  *
- * A drafter turns its logits into a row of counts, samples a token from it, and sends both to the verifier. The
- * verifier validates the row, and may repeat the sampling to check the token.
+ * A *row* is the distribution of one token, and its *counts* are integer probabilities that sum to 2**24. A drafter
+ * turns its logits into such a row, samples a token from it, and sends both to the verifier. The verifier validates the
+ * row, and may repeat the sampling to check the token.
  *
- * Every function gives the same bits as the numpy code in apportionment.py, dyadic.py or dense.py of dspark/sampling/,
+ * Every function is bit-identical to the numpy code in apportionment.py, dyadic.py or dense.py of dspark/sampling/,
  * in one or two passes over the vocabulary instead of many. Its time is linear in the input for any values.
  *
  * A float from a peer is untrusted. It is read once, and its bits are checked before it is converted. So no
  * conversion can overflow, and a thread that flushes subnormals to zero still refuses them.
  *
- * The callers are dspark/native/kernels.py and chain.c.
- *
- * A *row* is the distribution of one token. Its *counts* are integer probabilities that sum to 2**24. rows.h has the
- * conventions.
+ * The callers are dspark/native/kernels.py and chain.c. After REFUSED, Python falls back to numpy. A MULTIVERSIONED
+ * function is compiled for several instruction sets, and ordered_bits() maps floats to integers in the same order.
  */
 
 #include "rows.h"
@@ -67,8 +66,7 @@ static uint64_t radix_select(uint64_t *keys, int64_t length, int64_t *k)
 
 /* --- top-k ---------------------------------------------------------------------------------------------- */
 
-/* Pack a value's ordered_bits() and its index into one sort key. Among equal values, the lower index has the larger
- * key. */
+/* Pack a value's ordered_bits() and its index into a sort key. Of equal values, the lower index gets the larger key. */
 static inline uint64_t make_key(int32_t ordered, int64_t index)
 {
     return (uint64_t)((uint32_t)ordered ^ 0x80000000u) << 32 | (uint32_t)~(uint32_t)index;
@@ -128,7 +126,7 @@ static void add_candidates(const float *values, int64_t first, uint32_t mask, in
     }
 }
 
-/* Move the k < length largest keys to the front, in their order, and return their number. It needs scratch[length]. */
+/* Move the k largest keys to the front, in order, and return their number. `k` is below `length`. */
 static int64_t keep_largest(uint64_t *keys, int64_t length, int64_t k, uint64_t *scratch)
 {
     int64_t kept = 0;
@@ -153,20 +151,20 @@ static int64_t top_k_row(const float *values, int64_t length, int64_t k, uint64_
     const int64_t groups = length / GROUP_SIZE;
     uint64_t *group_maxima = scratch;
     uint64_t *keys = scratch + capacity;
-    uint64_t *spare = scratch + 2 * capacity;
+    uint64_t *selection_scratch = scratch + 2 * capacity;
     Candidates candidates = {keys, 0, 0};
     int64_t ties_needed = k;
     if (find_group_maxima(values, length, group_maxima) < 0)
         return REFUSED;
-    memcpy(spare, group_maxima, (size_t)groups * sizeof *group_maxima);
-    const int32_t threshold = key_value(radix_select(spare, groups, &ties_needed));
+    memcpy(selection_scratch, group_maxima, (size_t)groups * sizeof *group_maxima);
+    const int32_t threshold = key_value(radix_select(selection_scratch, groups, &ties_needed));
     for (int64_t group = 0; group < groups; group++)
         if (key_value(group_maxima[group]) >= threshold)
             add_candidates(values, group * GROUP_SIZE, threshold_mask(values + group * GROUP_SIZE, threshold),
                            threshold, k, &candidates);
     add_candidates(values, groups * GROUP_SIZE, (1u << length % GROUP_SIZE) - 1, threshold, k, &candidates);
     if (candidates.count > k)
-        candidates.count = keep_largest(keys, candidates.count, k, spare);
+        candidates.count = keep_largest(keys, candidates.count, k, selection_scratch);
     for (int64_t i = 0; i < candidates.count; i++)
         top_indices[i] = key_index(keys[i]);
     return candidates.count;

@@ -18,7 +18,7 @@
  * - No function allocates memory or keeps state. The caller passes outputs and scratch memory of the documented sizes.
  *   Stack use is below 64 KiB.
  * - Every float operation is rounded once, and no sum is reordered: the build has -ffp-contract=off and no -ffast-math.
- *   So all instruction sets give the same bits. */
+ *   So all instruction sets give bit-identical results. */
 #ifndef DSPARK_ROWS_H
 #define DSPARK_ROWS_H
 
@@ -42,8 +42,7 @@ enum {
     TILE_SIZE = 256 /* elements that successive vectorised loops process together, so that they stay in the L1 cache */
 };
 
-/* Store the softmax of finite logits at a temperature > 0 in `weights`, exactly as dspark/sampling/apportionment.py
- * does. */
+/* Store the softmax of finite logits at a temperature > 0 in `weights`, exactly as sampling/apportionment.py does. */
 void softmax64(const float *logits, int64_t length, double temperature, double *weights);
 
 /* Sample an index from counts[length] for draft number `row` of a chain, or return REFUSED if they sum to too little.

@@ -1,12 +1,9 @@
-"""The compiled pass of a decoder over packed weights (`dspark/native/step`): its functions and structures.
+"""The ctypes bindings of the CPU kernels in `dspark/native/step`, which run a whole forward pass in one call.
 
-*Packed* weights are rearranged at load time into the layout that the SIMD kernels read.
+Each class mirrors the C structure of the same name, whose fields `step.h` documents. The empty `__slots__` make it an
+error to set a misspelt field, which ctypes would otherwise accept without effect.
 
-Each class here mirrors the C structure of the same name, which `step.h` documents. Their empty `__slots__` make it an
-error to set a field that does not exist, which ctypes would otherwise accept without effect.
-
-Without the library (no compiler at installation, another system, `DSPARK_NATIVE=0`) `library()` is None and targets run
-on torch's operators.
+`library()` is None if the kernels are not built, or with `DSPARK_NATIVE=0`. Targets then run on torch.
 """
 
 import ctypes
@@ -20,12 +17,12 @@ from dspark.native.loader import VARIABLE, NativeLibrarySpec, Signatures
 from dspark.process.hardware import topology
 
 INTERFACE = 30
-"""INTERFACE of step.c: a library that was built for other arguments is not called."""
+"""The ABI version, which must equal INTERFACE in step.c."""
 # These mirror the C constants of the same names.
 BLOCK = 32  # the inputs that share one scale
 MAX_HEAD_DIM = 512
 MAX_QUANT_NORM = 32000  # Two int16 vectors of at most this Euclidean norm have a dot product that fits int32.
-PANEL_COLUMNS = (8, 16, 16, 32, 32, 8, 8)  # `PANEL_COLUMNS` in the code of each of the INSTRUCTIONS
+PANEL_COLUMNS = (8, 16, 16, 32, 32, 8, 8)  # the output features that a matmul computes at once, by INSTRUCTIONS
 INSTRUCTIONS = ("plain", "avx2", "avx_vnni", "avx512", "avx512_vnni", "neon_dotprod", "neon_i8mm")
 LIMIT_VARIABLE = "DSPARK_MAX_CPU_ISA"
 
@@ -511,7 +508,7 @@ STEP = NativeLibrarySpec("step", INTERFACE, _SIGNATURES)
 
 @cache
 def library() -> ctypes.CDLL | None:
-    """The library with its signatures, or None. Calls release the interpreter lock: the endpoint goes on meanwhile."""
+    """Return the loaded library, or None. Its calls release the GIL, so the HTTP server keeps running."""
     return STEP.load()
 
 
@@ -535,7 +532,7 @@ def _park_call() -> Callable[[], object] | None:
 
 
 def padded(count: int) -> int:
-    """The next multiple of BLOCK: rows of outputs, and the positions of a cache, come in whole panels."""
+    """Round up to a multiple of BLOCK, as the kernels require of output widths and KV cache capacities."""
     return -(-count // BLOCK) * BLOCK
 
 
@@ -575,7 +572,7 @@ def read_limit() -> str:
 
 
 def why_slow() -> str | None:
-    """Why no vector kernels will run, unless the user has turned them off."""
+    """Return why no vector kernels will run, or None if they will, or if the user has turned them off."""
     if len(usable_instructions()) > 1 or os.environ.get(VARIABLE) == "0" or read_limit() == "plain":
         return None
     if library() is not None:

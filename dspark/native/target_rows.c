@@ -6,14 +6,14 @@
  * 2. Compute the "weights" exp((logit - max_logit) / temperature) and their sum, in float64.
  * 3. Normalise the weights and round them down to tickets. The argmax absorbs the rounding error.
  *
- * The result has the same bits as the numpy reference (exponential.py, processors.py and tickets.py in
+ * The result is bit-identical to the numpy reference (exponential.py, processors.py and tickets.py in
  * dspark/sampling/), on any machine and with any number of threads. Two things ensure that:
  *
  * - step/scalar_math.h builds exp() from basic IEEE 754 operations, because libm's differs between machines.
  * - Weights are added in the order of numpy's pairwise sum, which depends only on their number.
  *   dspark/sampling/collectives.py follows the same tree across tensor-parallel ranks.
  *
- * The conventions of rows.h apply. dspark/native/kernels.py calls the exported functions. */
+ * dspark/native/kernels.py calls the exported functions, and falls back to numpy if one returns REFUSED. */
 
 #include "rows.h"
 #include "step/scalar_math.h"
@@ -142,16 +142,16 @@ MULTIVERSIONED static Floors round_down_to_tickets(int64_t *buffer, int64_t leng
     for (int64_t first = 0; first < length; first += TILE_SIZE) {
         const int tile_size = (int)(length - first < TILE_SIZE ? length - first : TILE_SIZE);
         double weights[TILE_SIZE];
-        int64_t found = 0;
+        int64_t has_maximum = 0;
         memcpy(weights, buffer + first, (size_t)tile_size * sizeof *weights);
         for (int j = 0; j < tile_size; j++) {
             const double probability = weights[j] / total;
             const int64_t ticket = floor_tickets(probability);
-            found |= probability == max_probability;
+            has_maximum |= probability == max_probability;
             buffer[first + j] = ticket;
             floors.sum += ticket;
         }
-        for (int j = 0; found && floors.argmax < 0; j++)
+        for (int j = 0; has_maximum && floors.argmax < 0; j++)
             if (weights[j] / total == max_probability)
                 floors.argmax = first + j;
     }

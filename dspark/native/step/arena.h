@@ -4,8 +4,7 @@
 
 #include "common.h"
 
-/* With a NULL `base`, an arena only counts bytes. The caller compares `used` with the memory's size before any
- * access. */
+/* With a NULL `base`, an arena only counts bytes. Allocation never fails, so the caller must check `used`. */
 typedef struct {
     char *base;
     size_t used;

@@ -22,8 +22,7 @@
 #define PRAGMA(text) PRAGMA_OF(text)
 #define UNROLLED_BY(count) PRAGMA(GCC unroll count)
 
-/* Pick lanes of the vectors `a` and `b` by their numbers. GCC needs the type of an integer vector with as many lanes.
- */
+/* Pick lanes of `a` and `b` by their indices. For GCC, `index_type` is an integer vector type with as many lanes. */
 #ifdef __clang__
 #define SHUFFLE(index_type, a, b, ...) __builtin_shufflevector(a, b, __VA_ARGS__)
 #else

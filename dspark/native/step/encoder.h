@@ -4,9 +4,9 @@
  * and a column each have one scale, which brings their Euclidean norm to MAX_QUANT_NORM, so the whole sum fits int32.
  * With AVX2 that is about as fast as Q8_0, which must scale after every block, and its error is 20 times smaller.
  *
- * All rows of all sequences share the matmuls. A row's bits depend only on its own sequence.
+ * All rows of all sequences share the matmuls. A row's result depends only on its own sequence.
  *
- * A *row* is one token of the batch. A *column* is one output feature.
+ * A *row* is one token of the batch, and a *column* one output feature. A *stage* is a step that all threads run.
  */
 #ifndef DSPARK_STEP_ENCODER_H
 #define DSPARK_STEP_ENCODER_H
@@ -43,7 +43,7 @@ typedef struct {
 } float_rows;
 
 typedef struct encoder_pass encoder_pass;
-/* Of `ctx`, an encoder's stage gets only what the loops of stages/tasks.h need. */
+/* In an encoder's stage, `ctx` has only the thread's index and the work queues, for the loops of stages/tasks.h. */
 typedef void encoder_stage(const encoder_pass *pass, const thread_context *ctx);
 
 struct encoder_pass {
@@ -58,7 +58,7 @@ struct encoder_pass {
     const layer_norm *norm;
     const int16_matrix *weight;
     encoder_output output;
-    int first_tokens_only; /* whether attention has one query for each sequence, whose output is that sequence's row */
+    int first_tokens_only; /* whether only each sequence's first token is a query, with sequence i's output in row i */
 
     /* All threads share these buffers. */
     float_rows states;    /* the residual stream */
@@ -208,7 +208,7 @@ static void attend_in_sequences(const encoder_pass *pass, const thread_context *
         const attention_scratch scratch = alloc_attention_scratch(&memory, head_dim, token_count);
         for (int64_t position = 0; position < token_count; position++) {
             const float *key = row_of(pass->projected, first_row + position) + args->hidden_size + column;
-            /* The rows lie too far apart for the processor's own prefetcher. */
+            /* Prefetch the query, key and value eight rows ahead, which is too far for the hardware prefetcher. */
             for (int part = -1; part <= 1; part++)
                 for (size_t offset = 0; offset < head_bytes; offset += CACHE_LINE_BYTES)
                     __builtin_prefetch((const char *)(key + 8 * pass->projected.stride + part * args->hidden_size) +

@@ -1,4 +1,4 @@
-/* exp and log of single numbers, with the same bits on every machine.
+/* exp and log of single numbers, with bit-identical results on every machine.
  *
  * Those of the C library differ in their last bits between glibc, musl, macOS and Windows, and even between processors.
  * These use only operations that IEEE 754 rounds exactly. They compute in doubles, within 2 ulp, so a result that is
@@ -49,7 +49,7 @@ static inline double exponential(double x)
     const double r = (x - n * LN2_HIGH) - n * LN2_LOW;
     const double r2 = r * r;
     const double r4 = r2 * r2;
-    /* The Taylor series of exp(r) is evaluated in pairs of terms (Estrin's scheme), for short dependency chains. */
+    /* Estrin's scheme keeps dependency chains short: `from_n` is the Taylor terms n and n + 1, divided by r**n. */
     const double from_2 = 1.0 / 2.0 + r * (1.0 / 6.0);
     const double from_4 = 1.0 / 24.0 + r * (1.0 / 120.0);
     const double from_6 = 1.0 / 720.0 + r * (1.0 / 5040.0);

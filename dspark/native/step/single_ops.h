@@ -89,8 +89,9 @@ INLINE int is_short_gemv(const matmul_args *args)
 /* The whole cache lines that the fp32 outputs of one panel fill. */
 #define PANEL_OUTPUT_LINES (PANEL_COLUMNS * (int)sizeof(float) / CACHE_LINE_BYTES)
 
-/* Compute some columns of such a product. The weights are used for every draft token, so they are in the CPU's cache.
- * INT8_CACHED therefore omits the NOPs that space out a kernel's prefetches from RAM (see matmul/weight_prefetch.h). */
+/* Compute some columns of a product for which `is_short_gemv` holds. The weights are used for every draft token, so
+ * they are in the CPU's cache. INT8_CACHED therefore omits the NOPs that space out a kernel's prefetches from RAM (see
+ * matmul/weight_prefetch.h). */
 static void short_gemv(const matmul_args *args, const activations *x, range columns)
 {
     const matrix weight = args->weight;
@@ -108,7 +109,7 @@ static void short_gemv(const matmul_args *args, const activations *x, range colu
 }
 
 /* Run one thread's part of a matmul, with a context that has only what the task loops need. */
-static void matmul_share(void *context, int thread_index, int thread_count)
+static void matmul_on_thread(void *context, int thread_index, int thread_count)
 {
     const matmul_job *job = context;
     const matmul_args *args = job->args;
@@ -137,7 +138,7 @@ static size_t run_matmul(const matmul_args *args, int threads)
     float *rotated_row = ALLOC_ARRAY(&scratch, buffer.in_features, float);
     if (scratch.used > (size_t)args->scratch_bytes)
         return scratch.used;
-    /* A pass has queues for more threads than some of its stages use. Here, all that were allocated are used. */
+    /* The queues were allocated for exactly `thread_count` threads. */
     reset_work_queues(&job.queues, /*max_threads=*/thread_count, thread_count);
     for (int64_t r = 0; r < args->rows; r++) {
         const float *x = rotate_row_for(&args->weight, args->x + r * buffer.in_features, rotated_row);
@@ -145,9 +146,9 @@ static size_t run_matmul(const matmul_args *args, int threads)
     }
     store_super_scales(&job.x, /*row=*/0, args->rows);
     if (args->openmp)
-        dispatch_on_openmp(args->openmp, matmul_share, &job, thread_count);
+        dispatch_on_openmp(args->openmp, matmul_on_thread, &job, thread_count);
     else
-        dspark_threadpool_run(matmul_share, &job, thread_count);
+        dspark_threadpool_run(matmul_on_thread, &job, thread_count);
     return 0;
 }
 

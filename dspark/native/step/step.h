@@ -2,7 +2,7 @@
  * also called a step. README.md in this folder is the map of the code and defines its terms.
  *
  * A *row* is one token of the batch. A *slot* is one request's part of the KV cache. A *tap* is a hidden state that the
- * pass exports for a speculative drafter.
+ * pass exports for a speculative drafter. BLOCK is 32, the quantisation block size.
  *
  * dspark/native/step_library.py mirrors these structures with ctypes, and tests/dspark/native/test_structure_layouts.py
  * compares the two. Every mirrored field is a pointer, a 64-bit integer or a double, so there is no padding. Flags are
@@ -14,8 +14,8 @@
 #include <stddef.h>
 #include <stdint.h>
 
-/* The format of a packed matrix. Packing keeps the quants and scales of the GGUF type with the same name, and only
- * reorders them. matmul/weight_layout.h draws each layout. */
+/* The format of a packed matrix. Packing keeps the quants (quantised integers) and scales of the GGUF type with the
+ * same name, and only reorders them for the SIMD kernels. matmul/weight_layout.h draws each layout. */
 enum format {
     FORMAT_F32,
     FORMAT_F16,
@@ -85,7 +85,7 @@ typedef struct {
     const float *dt;          /* [value_heads]: dt_bias */
     const float *norm;        /* the RMSNorm weight for each head's output */
     int64_t cache_index;      /* this layer's index among the DeltaNet layers */
-    /* If this is set, the output projection reads each key head's value heads side by side, despite `tiled`. */
+    /* Whether the output projection expects each key head's value heads side by side, even if `tiled`. */
     int64_t groups_value_heads;
 } delta_layer;
 
@@ -99,12 +99,12 @@ typedef struct {
     int64_t sigmoid_gate; /* whether the output gate uses the sigmoid instead of SiLU */
 } delta_sizes;
 
-/* The weights that mix several residual streams into one sublayer input. See layers/hyper_connections.h. */
+/* A *mixer*, which combines several residual streams into a sublayer's input. See layers/hyper_connections.h. */
 typedef struct {
-    matrix down;       /* Its output features are [stream, low rank], and each reads only its own stream. */
-    matrix up;         /* Its output features are [hidden_size / BLOCK, stream, BLOCK]. */
+    matrix down;       /* output features [stream, low rank], each of which reads only its own stream */
+    matrix up;         /* output features [hidden_size / BLOCK, stream, BLOCK] */
     const float *norm; /* [stream, hidden_size] */
-    /* This is [source stream, destination stream, hidden_size], premultiplied by `norm`. The last mixer has none. */
+    /* [source stream, destination stream, hidden_size], premultiplied by `norm`; NULL in the mixer of the LM head */
     const float *inject;
 } stream_mixer;
 
@@ -140,7 +140,7 @@ typedef struct {
 
 /* DFlash 2's convolutions before and after one sublayer. See layers/block_convolution.h. Other models have all 0. */
 typedef struct {
-    matrix projection; /* Its output features are [2, kernel_size, hidden_size / group_size]. */
+    matrix projection; /* output features [2, kernel_size, hidden_size / group_size] */
     const float *base; /* [2, kernel_size, hidden_size], with the row's own weights first */
     int64_t kernel_size, group_size;
 } block_convolution;
@@ -311,7 +311,7 @@ typedef struct {
     float *streams;                /* optional output [logit_count, streams, hidden_size]: the last mixer's input */
     /* If a benchmark sets this, the pass adds the size of the distinct experts that it reads in each layer. */
     int64_t *expert_bytes;
-    const tree_inputs *tree; /* NULL unless a drafter works ahead */
+    const tree_inputs *tree; /* NULL unless a drafter runs a token tree */
     /* Pipeline stages hand each other the residual stream, as [rows, streams, hidden_size]. An input replaces the
      * embedding, and an output replaces the LM head. Both are NULL for a whole model. See layers/pipeline_ends.h. */
     const float *residual_input;
@@ -411,8 +411,7 @@ typedef struct {
     float *states;             /* [rows, hidden_size]: the sum of the embeddings, and afterwards the output */
     const int64_t *first_rows; /* [sequence_count + 1]: where each sequence begins, and then the number of rows */
     int64_t sequence_count;
-    int64_t
-        first_tokens_only; /* whether row i of the output is the first token of sequence i, and no other is needed */
+    int64_t first_tokens_only; /* whether only each sequence's first token is needed, as output row i for sequence i */
     void *scratch;
     int64_t scratch_bytes;
 } encoder_args;

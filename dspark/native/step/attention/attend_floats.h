@@ -2,7 +2,7 @@
  * one split of the sequence, with the float matmul kernels. layers/attention.h calls it and merges the splits.
  *
  * A *split* is KV_SPLIT consecutive positions of the sequence. A *partial* is a query's unnormalised result over one
- * split.
+ * split. A *panel* is the PANEL_COLUMNS keys, or dimensions of the values, that a kernel multiplies at once.
  */
 #ifndef DSPARK_STEP_ATTENTION_ATTEND_FLOATS_H
 #define DSPARK_STEP_ATTENTION_ATTEND_FLOATS_H
@@ -20,7 +20,7 @@
 #include "softmax.h"
 #include "tree_mask.h"
 
-/* Compute y += x @ panel^T. This continues a sum over the values after a ring buffer wraps. */
+/* Compute y += x @ panel^T. This adds the remaining values where a sliding window's ring buffer wraps around. */
 static void accumulate_values(int format, int row_count, const char *panel, const float *x, int64_t stride,
                               int64_t position_count, output_tile y)
 {
@@ -35,7 +35,7 @@ static void accumulate_values(int format, int row_count, const char *panel, cons
  *
  * Query q attends to the positions visible[q], and these ranges never move backwards from one query to the next. A
  * masked position adds an exact zero. Scores are counted from `base`, the start of a panel, so a position always has
- * the same lane. A query's bits therefore do not depend on the rest of the batch. */
+ * the same SIMD lane. A query's result therefore does not depend on the rest of the batch. */
 static void attend_floats(const kv_head_view *kv, const float *queries, int query_count, const range *visible,
                           tree_mask mask, const float *sinks, float *scores, attention_partial *const *out,
                           weight_prefetcher *prefetcher)
@@ -50,7 +50,7 @@ static void attend_floats(const kv_head_view *kv, const float *queries, int quer
     const int64_t base_index = ring_index(kv, base);
     const int64_t first_index = base_index + first_position - base;
     const int64_t value_count = base + score_count - first_position;
-    const int64_t before_wrap = min_i64(value_count, kv->capacity - first_index);
+    const int64_t values_before_wrap = min_i64(value_count, kv->capacity - first_index);
     const char *values = kv->values + first_index * PANEL_COLUMNS * element_bytes;
     output_tile y;
     /* Compute the scores Q @ K^T, one panel of positions at a time. */
@@ -79,10 +79,10 @@ static void attend_floats(const kv_head_view *kv, const float *queries, int quer
         prefetch_next(prefetcher, /*bursts=*/4);
         EACH_QUERY_TILE(tile, query, row_count, tiles) {
             const float *tile_weights = scores + query * stride + first_position - base;
-            gemm(row_count, values + dim * kv->capacity * element_bytes, tile_weights, stride, before_wrap, y);
-            if (before_wrap < value_count)
+            gemm(row_count, values + dim * kv->capacity * element_bytes, tile_weights, stride, values_before_wrap, y);
+            if (values_before_wrap < value_count)
                 accumulate_values(kv->format, row_count, kv->values + dim * kv->capacity * element_bytes,
-                                  tile_weights + before_wrap, stride, value_count - before_wrap, y);
+                                  tile_weights + values_before_wrap, stride, value_count - values_before_wrap, y);
             for (int r = 0; r < row_count; r++)
                 EACH_VECTOR(v)
                     store(out[query + r]->sums + dim + v * LANES, y[r][v]);

@@ -3,10 +3,10 @@
  *
  * Queries and softmax weights are quantised to int16 too. All scales are coarse enough that an int32 sum cannot
  * overflow over a whole head or split. So each sum is exact and is scaled only once, and a masked position adds zero. A
- * query's quants depend only on its own scores, so its bits do not depend on the other queries.
+ * query's quants depend only on its own scores, so its result does not depend on the other queries.
  *
- * A *split* is KV_SPLIT consecutive positions of the sequence. A *quant* is the integer that stands for a quantised
- * value.
+ * A *split* is KV_SPLIT consecutive positions of the sequence. A *quant* is a quantised integer. A *tile* of queries is
+ * multiplied at once with a *panel*, which is PANEL_COLUMNS keys, or as many dimensions of the values.
  */
 #ifndef DSPARK_STEP_ATTENTION_ATTEND_INT16_H
 #define DSPARK_STEP_ATTENTION_ATTEND_INT16_H
@@ -29,7 +29,7 @@
 
 /* The largest sum of a query's quantised softmax weights in one split, before rounding adds up to a half to each. */
 #define MAX_WEIGHT_TOTAL 520000
-/* The 8 allows for the three bits of the scale that kv_int16.h stores in each of a head's first two quants. */
+/* A quant can be up to 8 larger, because kv_int16.h stores the head's scale in the low bits of the first two. */
 _Static_assert((MAX_WEIGHT_TOTAL + KV_SPLIT) * (int64_t)(MAX_VALUE_QUANT + 8) < INT32_MAX, "a sum of values must fit");
 
 static const integer_sums zero_sums;
@@ -65,8 +65,8 @@ static float softmax_weight_scale(const float *weights, int64_t block_count)
                            reduce_max(largest[0]) * (1.0f / INT16_MAX));
 }
 
-/* Read the scales of the values at PANEL_COLUMNS positions. `pairs` points at them in the head's first panel, which
- * holds the dimensions 0 and 1. */
+/* Decode the scales of the values at PANEL_COLUMNS positions from their dimensions 0 and 1. `pairs` points at those
+ * positions in the head's first panel, where they are stored in pairs. */
 INLINE void read_value_scales(const char *pairs, float *scales)
 {
     _Alignas(64) uint16_t first_quants[PANEL_COLUMNS], second_quants[PANEL_COLUMNS];
@@ -79,7 +79,7 @@ INLINE void read_value_scales(const char *pairs, float *scales)
                                                       load_u16_as_i32(second_quants + v * LANES)));
 }
 
-/* Write one split's partial for each query. `attend_floats` explains the parameters. */
+/* Write each query's unnormalised attention over one split to `out`. `attend_floats` explains the parameters. */
 static void attend_int16(const kv_head_view *kv, const float *queries, int query_count, const range *visible,
                          tree_mask mask, const float *sinks, float *scores, attention_partial *const *out,
                          weight_prefetcher *prefetcher)

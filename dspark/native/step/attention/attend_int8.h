@@ -3,13 +3,13 @@
  *
  * Queries and softmax weights are quantised to int8 too, with one scale per BLOCK of dimensions or positions. Blocks of
  * positions begin at multiples of BLOCK in the sequence, and a masked position has the weight zero. So a query's
- * quants, and with them its bits, do not depend on the other queries.
+ * quants, and therefore its result, do not depend on the other queries.
  *
  * On x86, one operand of an int8 dot product must be unsigned. Keys are therefore stored with an offset, like Q8_0
  * weights. Values stay signed, because softmax weights are never negative.
  *
- * A *split* is KV_SPLIT consecutive positions of the sequence. A *quant* is the integer that stands for a quantised
- * value.
+ * A *split* is KV_SPLIT consecutive positions of the sequence. A *quant* is a quantised integer. A *tile* of queries is
+ * multiplied at once with a *panel*, which is PANEL_COLUMNS keys, or as many dimensions of the values.
  */
 #ifndef DSPARK_STEP_ATTENTION_ATTEND_INT8_H
 #define DSPARK_STEP_ATTENTION_ATTEND_INT8_H
@@ -33,7 +33,8 @@
 /* The values of the constant SIDE, which says whether a kernel multiplies with keys or with values. */
 enum { KEY_SIDE, VALUE_SIDE };
 
-/* Set `acc` to the integer dot products of one part of a block. See PARTS_PER_BLOCK in matmul/gemm_quantized.h. */
+/* Set `acc` to the integer dot products of one `part` of a block. That is the whole block, or half of it where the
+ * accumulators have only 16 bits (PARTS_PER_BLOCK). For keys, they start at a value that cancels the keys' offset. */
 INLINE void dot_kv_block_part(const int ROWS, const int SIDE, const char *block, const activation_block *x_block,
                               int part, prefetch_stream *stream, vec_i32 acc[][2])
 {
@@ -122,7 +123,7 @@ static void accumulate_int8_values(int row_count, const char *panel, const char 
     DISPATCH_ROWS(row_count, gemm_kv_int8, VALUE_SIDE, panel, tile, block_count, stream, y)
 }
 
-/* Write one split's partial for each query. `attend_floats` explains the parameters. */
+/* Write each query's unnormalised attention over one split to `out`. `attend_floats` explains the parameters. */
 static void attend_int8(const kv_head_view *kv, const float *queries, int query_count, const range *visible,
                         tree_mask mask, const float *sinks, float *scores, attention_partial *const *out,
                         weight_prefetcher *prefetcher)

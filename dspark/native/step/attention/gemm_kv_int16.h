@@ -1,5 +1,5 @@
 /* The integer matmul of attend_int16.h. It multiplies a tile of quantised queries or softmax weights with a panel of
- * int16 keys or values. The sums are exact, so every instruction set may compute them in its own way. Each way has:
+ * int16 keys or values. The sums are exact, so NEON may compute them differently from the other backends. Both define:
  *
  *   store_int16_block  Quantise BLOCK inputs of one row into a tile's block, in the order that the kernel reads.
  *   gemm_kv_int16      Compute sums = initial + tile @ panel^T, for ROWS rows.
@@ -60,12 +60,12 @@ INLINE void gemm_kv_int16(const int ROWS, const char *panel, const int16_t *quan
 #else
 
 /* NEON multiplies only four int16 in one instruction, but 16 bytes with SDOT and 32 with SMMLA, and most cores have
- * twice as many units for those. So both sides are split into signed bytes, as quant = 256 * high + low, and
+ * twice as many units for bytes. So both operands are split into signed bytes, as quant = 256 * high + low, and
  *
  *   a * b = 65536 * a.high * b.high + 256 * (a.high * b.low + a.low * b.high) + a.low * b.low
  *
  * The three terms have their own accumulators. Two signed bytes reach from -32,896 to only 32,639. That is enough for
- * keys and values, but a softmax weight may be 32,767, so a tile holds its quants negated.
+ * keys and values, but a softmax weight may be 32,767, so a tile stores its quants (quantised integers) negated.
  *
  * A tile's block is [BLOCK / 8, TILE_ROWS / 2, low or high, 2 rows, 8 inputs] bytes. Each four inputs are in the order
  * 0, 2, 1, 3, in which `split_into_bytes` leaves those of the panel. */
@@ -96,7 +96,7 @@ INLINE void split_into_bytes(const char *pairs, vec_i32 *low, vec_i32 *high)
     const uint8x16_t second = (uint8x16_t)load(pairs + PAIR_BYTES);
     const uint8x16_t low_bytes = vtrn1q_u8(first, second);
     *low = (vec_i32)low_bytes;
-    /* A low byte from 128 on counts as negative, for which the high byte makes up. */
+    /* A low byte from 128 on counts as negative, so 1 is added to its high byte. */
     *high = (vec_i32)vsraq_n_u8(vtrn2q_u8(first, second), low_bytes, 7);
 }
 
@@ -107,8 +107,9 @@ INLINE void split_into_bytes(const char *pairs, vec_i32 *low, vec_i32 *high)
 #define USES_SMMLA(ROWS) 0
 #endif
 
-/* Return `acc` plus the products of eight inputs, of which `x` has a pair of rows. With SDOT, `index` selects a row,
- * and `kv` has inputs 0 to 3 and 4 to 7. With SMMLA, it selects two of the four columns, and so one vector of `kv`. */
+/* Return `acc` plus the dot products of eight inputs. `x` holds those inputs for two rows. With SDOT, `index` selects
+ * the row, and `kv` has inputs 0 to 3 and 4 to 7. With SMMLA, `index` selects a vector of `kv`, which is two
+ * columns. */
 INLINE vec_i32 dot_eight_bytes(const int ROWS, vec_i32 acc, const vec_i32 kv[2], vec_i32 x, int index)
 {
 #ifdef HAS_I8MM
@@ -153,7 +154,7 @@ INLINE void accumulate_octet(const int ROWS, const char *pairs, const char *octe
     }
 }
 
-/* The accumulators of a full tile take 24 registers for each of the panel's two vectors, so those take turns. */
+/* The accumulators of a full tile take 24 registers for each of the panel's two vectors, so it loops over those. */
 INLINE void gemm_kv_int16(const int ROWS, const char *panel, const int16_t *quants, int64_t block_count,
                           prefetch_stream stream, const integer_sums initial, integer_sums sums)
 {

@@ -22,10 +22,9 @@
 #include "../simd/sums.h"
 #include "../simd/vector_math.h"
 
-/* The largest Euclidean norm of a key's or a query's quants. By Cauchy-Schwarz, their dot product then fits in
- * int32. */
+/* The largest Euclidean norm of a key's or a query's quants. By Cauchy-Schwarz, their dot product fits int32. */
 #define MAX_QUANT_NORM 32000
-/* The largest quant of a value. That leaves the rest of an int32 sum for the softmax weights of one split. */
+/* The largest quant of a value. It is small so that a sum of values times softmax weights fits int32. */
 #define MAX_VALUE_QUANT 4096
 
 /* A scale is 2^(exponent - EXPONENT_BIAS), except that the highest exponent stands for NaN. */
@@ -33,8 +32,7 @@ enum { EXPONENT_BIAS = 32, NAN_EXPONENT = 63, FP32_BIAS = 127 };
 
 INLINE float euclidean_norm(const float *x, int64_t count) { return sqrtf(sum_of_squares(x, count)); }
 
-/* Return the scales of LANES heads, given the first two quants of each. A true comparison sets all bits, which is
- * NaN. */
+/* Return the scales of LANES heads from their first two quants. A true comparison sets all bits, which is a NaN. */
 INLINE vec_f32 decode_int16_scales(vec_i32 first_quants, vec_i32 second_quants)
 {
     const vec_i32 exponents = (first_quants & 7) | (second_quants & 7) << 3;

@@ -4,7 +4,7 @@
  *   query        = H (query * channel_scales)
  *   stored value = H value
  *
- * H is a normalised Walsh-Hadamard transform, which is orthogonal and its own inverse. Attention adds the centres' part
+ * H is a normalised Walsh-Hadamard transform, which is orthogonal and its own inverse. Attention adds query . centre
  * back to its scores in fp32, and applies H to its output. So in exact arithmetic, nothing changes.
  *
  * A *centre* is the keys' bias after RoPE, averaged over a BLOCK of positions. It depends only on the position in the
@@ -79,8 +79,8 @@ static void transform_query(const kv_transform *transform, float *query, int64_t
     mix_channels(query, head_dim);
 }
 
-/* Add the centres' part to a transformed query's scores, which begin at position `base` and lie within one split.
- * Taking the one query into the centres' coordinates is less work than taking all centres into the query's. */
+/* Add query . centre to a transformed query's scores, which begin at position `base` and stay within one split. Undoing
+ * H and RoPE for the one query is less work than applying them to all centres. */
 static void add_centre_scores(const decoder_layer *layer, const kv_transform *transform, const float *query,
                               int64_t base, int64_t block_count, float *scores)
 {

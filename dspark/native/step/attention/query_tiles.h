@@ -1,7 +1,8 @@
 /* Divides a batch of queries into tiles for the attention kernels.
  *
- * Queries that use the same KV head, whether from grouped heads or from several tokens, form a *query batch*. Its tiles
- * take turns on each panel of keys or values while that is in the L1 cache, so the batch reads the KV cache only once.
+ * Queries that use the same KV head, whether from grouped heads or from several tokens, form a *query batch*. All its
+ * tiles are multiplied with a panel of keys or values while that is in the L1 cache, so the batch reads the KV cache
+ * only once.
  *
  * A *tile* is up to TILE_ROWS queries that are multiplied at once. A *panel* is PANEL_COLUMNS positions of the keys or
  * dimensions of the values, with one per SIMD lane.
@@ -37,7 +38,7 @@ INLINE query_tiles split_into_tiles(int query_count)
          tile < (tiles).count && (row_count = (tiles).first[tile + 1] - first_query, 1);                               \
          first_query += row_count, tile++)
 
-/* A cursor with which a kernel prefetches. It advances by `step_bytes` for each group of inputs that is multiplied. */
+/* A cursor with which a kernel prefetches. It advances by `step_bytes` in each step of the kernel's inner loop. */
 typedef struct {
     const char *next;
     int64_t step_bytes;
@@ -48,7 +49,7 @@ typedef struct {
     int64_t part_bytes, step_bytes;
 } prefetch_plan;
 
-/* Divide the prefetches of a panel among the tiles. With int8 and int16 alike, a group is four bytes per column. */
+/* Divide a panel's prefetches among the tiles. A kernel's step reads four bytes per column, in int8 and in int16. */
 INLINE prefetch_plan plan_prefetches(int64_t panel_bytes, int tile_count)
 {
     return (prefetch_plan){panel_bytes / tile_count, (INT8_GROUP * PANEL_COLUMNS + tile_count - 1) / tile_count};

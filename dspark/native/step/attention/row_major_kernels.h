@@ -26,7 +26,7 @@ INLINE vec_f32 load_key(const int FORMAT, const char *key, int64_t dim)
 }
 
 /* Compute the dot products of KEY_TILE keys with the first QUERY_TILE queries. If `query_count` is smaller, the last
- * query is repeated. Each has eight partial sums, like `dot`, so its bits do not depend on its place in the tile. */
+ * query is repeated. Each has eight partial sums, like `dot`, so it is bit-identical at any place in the tile. */
 #if LANES == 16
 INLINE void dot_queries_with_keys(const int FORMAT, const char *const keys[KEY_TILE], const float *queries,
                                   int64_t query_count, int64_t head_dim, float dots[QUERY_TILE][KEY_TILE])
@@ -91,10 +91,10 @@ INLINE void dot_queries_with_keys(const int FORMAT, const char *const keys[KEY_T
 /* Keys are prefetched this many positions ahead, because the CPU cannot predict where the next block is. */
 #define KEY_PREFETCH_POSITIONS 12
 
-/* Prefetches reach to the end of the chunk after the last one, which may itself be almost empty. */
+/* Prefetches read the list up to two chunks past its end: the rest of the last chunk, and one more. */
 #define LIST_PADDING (2 * VALUE_CHUNK)
 
-/* The positions of one split. The last is repeated after them, so that tiles and prefetches need no bounds checks. */
+/* The positions that one call attends to. The last is repeated, so that tiles and prefetches need no bounds checks. */
 typedef struct {
     int64_t count;
     int32_t positions[SPARSE_KV_SPLIT + LIST_PADDING];

@@ -1,8 +1,8 @@
 /* The softmax of attention, computed in splits of the sequence as in FlashDecoding.
  *
  * The sequence is cut into *splits* of KV_SPLIT positions. Each split gives a query an `attention_partial`, and these
- * are merged in order, by the online softmax rule. The boundaries are fixed, so a query's bits are the same whether one
- * thread computes all its splits or several threads share them.
+ * are merged in order, by the online softmax rule. The boundaries are fixed, so a query's result is bit-identical
+ * whether one thread computes all its splits or several threads share them.
  */
 #ifndef DSPARK_STEP_ATTENTION_SOFTMAX_H
 #define DSPARK_STEP_ATTENTION_SOFTMAX_H
@@ -14,8 +14,7 @@
 #include "../simd/sums.h"
 #include "../simd/vector_math.h"
 
-/* At this size, a tile's scores fit in the L1 cache. It affects the bits, so a change needs a new
- * `arithmetic.VERSION`. */
+/* At this size, the scores fit in the L1 cache. It affects rounding, so a change needs a new `arithmetic.VERSION`. */
 #define KV_SPLIT 512
 /* Block-sparse attention reads fewer positions per row, so its splits are shorter to keep several threads busy. */
 #define SPARSE_KV_SPLIT 256
@@ -36,8 +35,7 @@ INLINE attention_partial *partial_at(char *partials, int64_t index, int64_t head
 /* Return the splits that overlap a range of positions. */
 INLINE range splits_of(range visible) { return (range){visible.begin / KV_SPLIT, ceil_div(visible.end, KV_SPLIT)}; }
 
-/* Set the scores outside `visible` to -INFINITY, up to a multiple of BLOCK. Return the maximum of the scores and
- * `sink`. */
+/* Set the scores outside `visible` to -INFINITY, up to a multiple of BLOCK. Return max(scores, sink). */
 INLINE float mask_scores(float *scores, range visible, float sink)
 {
     vec_f32 maxima[BLOCK / LANES];
@@ -76,19 +74,19 @@ INLINE void softmax_split(const int FOR_INTEGERS, float *scores, range visible, 
         vec_f32 weights[BLOCK / LANES];
         UNROLLED for (int v = 0; v < BLOCK / LANES; v++)
             weights[v] = load(scores + i + v * LANES) - max_score;
-        vec_i32 is_counted[BLOCK / LANES];
+        vec_i32 is_above_cutoff[BLOCK / LANES];
         UNROLLED for (int v = 0; v < BLOCK / LANES; v++)
-            is_counted[v] = weights[v] > MIN_EXP_ARGUMENT;
+            is_above_cutoff[v] = weights[v] > MIN_EXP_ARGUMENT;
         if (FOR_INTEGERS)
             fast_exp_in_place(BLOCK / LANES, weights);
         else
             exp_in_place(BLOCK / LANES, weights);
         UNROLLED for (int v = 0; v < BLOCK / LANES; v++) {
-            vec_f32 weight = (vec_f32)((vec_i32)weights[v] & is_counted[v]);
+            vec_f32 weight = (vec_f32)((vec_i32)weights[v] & is_above_cutoff[v]);
             add_to_sums(&sum_exp, v, weight);
             /* The scale is masked too, because a position that is not visible may hold anything. */
             if (FOR_INTEGERS)
-                weight *= (vec_f32)((vec_i32)load(value_scales.scales + scale_index + v * LANES) & is_counted[v]);
+                weight *= (vec_f32)((vec_i32)load(value_scales.scales + scale_index + v * LANES) & is_above_cutoff[v]);
             store(scores + i + v * LANES, weight);
         }
         if (FOR_INTEGERS)

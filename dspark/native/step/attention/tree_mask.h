@@ -19,7 +19,7 @@ typedef struct {
     const int64_t *rows;     /* each query's row in the pass */
 } tree_mask;
 
-/* Mask the scores of all tokens in the tree but a query's own and its ancestors'. scores[0] is of position `base`. */
+/* Mask the tree's tokens, except for the query's own token and its ancestors. `scores` begins at position `base`. */
 INLINE void apply_tree_mask(tree_mask mask, int query, range visible, int64_t base, float *scores)
 {
     const tree_inputs *tree = mask.tree;

@@ -3,7 +3,8 @@
  *
  * A *query batch* is queries of one request that share a KV head, and a *split* is KV_SPLIT positions of the sequence.
  * In prefill, a task is one batch with all its splits. In decoding there are too few batches, so a task is one split of
- * a batch, as in FlashDecoding. Both ways merge the same partial results in the same order, and give the same bits.
+ * a batch, as in FlashDecoding. A *partial* is a query's unnormalised result over a split. Both ways merge the same
+ * partials in the same order, so their results are bit-identical.
  *
  * A *stage* is a parallel step that all threads run, with a barrier after it. A *task* is the unit of work that a
  * thread claims. A *segment* is one request's rows in the pass.
@@ -97,7 +98,7 @@ static void make_query_batch(const thread_context *ctx, const segment *seg, int6
     }
 }
 
-/* Run the attention kernel on one split. Return the queries that see any of it; only those get a partial in `out`. */
+/* Run the attention kernel on one split. Return the queries that attend to it; only they get a partial in `out`. */
 static range attend_split(const thread_context *ctx, const query_batch *batch, int64_t split,
                           attention_partial *const *out, weight_prefetcher *prefetcher)
 {
@@ -163,7 +164,7 @@ static void attend_all_splits(const thread_context *ctx, const query_batch *batc
                      partial_at(ctx->local_partials, q, head_dim), attention_output);
 }
 
-/* Return query q's entry among a batch's shared `partials`, which are [splits, queries]. */
+/* Return query q's entry in a batch's shared `partials`, which are [splits, queries]. */
 INLINE attention_partial *shared_partial(char *partials, const query_batch *batch, int64_t split_offset, int q)
 {
     return partial_at(partials, split_offset * batch->count + q, batch->kv.head_dim);

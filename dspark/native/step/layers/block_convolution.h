@@ -1,14 +1,14 @@
-/* A decoder layer of DFlash 2, which convolves the input and the output of both attention and the FFN.
+/* A decoder layer of the drafter DFlash 2, which convolves the input and the output of both attention and the FFN.
  *
- * The convolution is causal and depthwise, and runs over the rows of one block, so it keeps no state between passes.
- * Its kernel is dynamic: each row adds a projection of its own normed input h to a static kernel, with one value for
- * each group of features. For row t, feature i and either side of the sublayer:
+ * The convolution is causal and depthwise, and runs over one request's block of drafts, so it keeps no state between
+ * passes. Its kernel is dynamic: each row adds a projection of its own normed input h to a static kernel, with one
+ * value for each group of features. For row t, feature i and either side of the sublayer:
  *
  *   out[t, i] = the sum over b of in[t - b, i] * (base[side, b, i] + projection(h[t])[side, b, i / group_size])
  *
- * No sum runs across features, so the bits do not depend on the vector width. Ranks cannot share such a layer.
+ * No sum runs across features, so results do not depend on the vector width. Tensor parallelism is not supported.
  *
- * A *row* is one token of the batch. A *segment* is one request's rows in the pass.
+ * A *row* is one token of the batch. A *stage* is a parallel step that all threads run, with a barrier after it.
  */
 #ifndef DSPARK_STEP_LAYERS_BLOCK_CONVOLUTION_H
 #define DSPARK_STEP_LAYERS_BLOCK_CONVOLUTION_H
@@ -29,7 +29,7 @@
 
 enum convolution_side { BEFORE_SUBLAYER, AFTER_SUBLAYER };
 
-/* Stage: compute the dynamic part of both kernels into `ctx->projected`. */
+/* Stage: compute the dynamic part of the kernels before and after the sublayer, into `ctx->projected`. */
 static void project_dynamic_kernels(const thread_context *ctx)
 {
     const matrix *projection = &ctx->convolution->projection;
@@ -94,7 +94,7 @@ static void run_stage_with_convolution(thread_context *ctx, const block_convolut
                         (norm_request){request.weight, request.row_count, .consumers = {&convolution->projection},
                                        .float_output = ctx->sublayer_output});
     run_row_stage(ctx, convolve_input);
-    /* The stage takes its input from `ctx->residual`, so the convolved rows stand in for that, without another norm. */
+    /* `stage` reads `ctx->residual`, so point that at the convolved rows for now. They need no further norm. */
     float *residual = ctx->residual;
     ctx->residual = ctx->convolved;
     request.weight = NULL;
@@ -102,7 +102,7 @@ static void run_stage_with_convolution(thread_context *ctx, const block_convolut
     ctx->residual = residual;
 }
 
-/* Run one decoder layer with convolutions. It keeps the rows without logits, because later rows read them. */
+/* Run one decoder layer with convolutions. Rows that need no logits are not skipped: later rows read them. */
 static void run_convolved_layer(thread_context *ctx, const decoder_layer *layer)
 {
     const int64_t rows = ctx->pass->rows;

@@ -5,9 +5,9 @@
  *   S      = decay * S + key update^T
  *   output = S^T query
  *
- * S is stored as panels, [value_dim / PANEL_COLUMNS, key_dim, PANEL_COLUMNS]. Its columns are independent, so a panel
- * stays in the L1 cache while several tokens update it in turn. Prefill uses this same recurrence instead of the
- * chunked algorithm. That costs little beside the matmuls, and gives a token the same bits in prefill and in decoding.
+ * S is stored as *panels* of columns, [value_dim / PANEL_COLUMNS, key_dim, PANEL_COLUMNS]. The columns are independent,
+ * so a panel stays in the L1 cache while several tokens update it. Prefill uses this same recurrence instead of the
+ * chunked algorithm. That costs little beside the matmuls, and makes prefill bit-identical to decoding.
  *
  * A state cannot be rolled back when draft tokens are rejected. So the cached state lags behind the sequence, and a
  * ring buffer keeps the inputs of the later positions, which the next pass replays. See dspark/models/rollback.py.
@@ -41,7 +41,8 @@
 #include "../threads/work_stealing.h"
 #include "attention.h"
 
-/* Compute a range of the columns of `ctx->projected`, except for matrices that are not rotated as the input is. */
+/* Compute the columns `part` of `ctx->projected`, which is | qkv | b | a | z |. Beta follows from b, the decay from a,
+ * and the output gate from z. A matrix is skipped if its Hadamard rotation differs from that of the current input. */
 static void project_delta_columns(const thread_context *ctx, range part)
 {
     const delta_layer *delta = &current_layer(ctx)->delta;
@@ -70,7 +71,7 @@ static void project_delta_columns(const thread_context *ctx, range part)
     }
 }
 
-/* Stage: compute the projections qkv and z, and also b and a if they read the same input. */
+/* Stage: compute the projections qkv and z, and also b and a unless the model has a Hadamard rotation. */
 static void delta_net_input_projection(const thread_context *ctx)
 {
     project_delta_columns(ctx, (range){0, delta_columns_of(&current_layer(ctx)->delta).width});
@@ -312,7 +313,7 @@ static void store_delta_inputs(const thread_context *ctx)
         }
 }
 
-/* Stage: do that and the output projection together, which saves a barrier. */
+/* Stage: run `store_delta_inputs` and the output projection together, which saves a barrier. */
 static void store_delta_inputs_and_project_output(const thread_context *ctx)
 {
     store_delta_inputs(ctx);

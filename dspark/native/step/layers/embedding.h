@@ -19,7 +19,7 @@
 #include "../stages/tasks.h"
 #include "../step.h"
 
-/* Norm one embedding in place, if the model does so. The zeros that stand for another rank's token stay zeros. */
+/* Apply the model's embedding norm in place, if it has one. The zeros for another rank's token stay zeros. */
 INLINE void norm_embedding(const network *net, float *x)
 {
     if (net->embedding_norm)

@@ -27,8 +27,8 @@
 #include "../step.h"
 #include "residual.h"
 
-/* Stage: compute activation(gate(x)) * up(x) into `ctx->intermediate`. A task is BLOCK columns wide, so that it can
- * quantise its own output. */
+/* Stage: compute activation(gate(x)) * up(x) into `ctx->intermediate`. A thread computes BLOCK columns at a time, so
+ * that it can quantise them as one block. */
 static void ffn_gate_up(const thread_context *ctx)
 {
     const decoder_layer *layer = current_layer(ctx);
@@ -39,6 +39,7 @@ static void ffn_gate_up(const thread_context *ctx)
         chunk_tasks(&layer->gate, layer->gate.out_features, BLOCK, ctx->pass->rows, ctx->net->hidden_size);
     while (next_task(ctx, &tasks)) {
         const range rows = {tasks.first_row, tasks.end_row};
+        /* These are indexed as [panel of columns][tile][row of the tile][one of the panel's two vectors]. */
         output_tile gate[BLOCK / PANEL_COLUMNS][MAX_CHUNK_TILES], up[BLOCK / PANEL_COLUMNS][MAX_CHUNK_TILES];
         EACH_TILE_OF(rows, tile, row, row_count)
             prefetch_tile_for_write(&intermediate, row, tasks.column, row_count);

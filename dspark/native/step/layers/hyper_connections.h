@@ -12,7 +12,7 @@
  * `ctx->residual`, which is zeroed beforehand. `add_to_streams` then distributes it.
  *
  * `down` has few output features, so it is packed as one matrix per stream, whose results are summed afterwards. That
- * gives more threads work, and each quantises only the streams that it multiplies.
+ * keeps more threads busy, and each thread quantises only the streams that it multiplies.
  *
  * A *stage* is a parallel step that all threads run, with a barrier after it. A *row* is one token of the batch.
  */
@@ -63,7 +63,7 @@ static void prepare_streams(const thread_context *ctx, int64_t row)
     memset(ctx->residual + row * hidden_size, 0, (size_t)hidden_size * sizeof(float));
 }
 
-/* Stage: do that for every row. */
+/* Stage: run `prepare_streams` for every row. */
 static void prepare_all_streams(const thread_context *ctx)
 {
     EACH_PASS_ROW(ctx, row)
@@ -96,7 +96,7 @@ static void add_to_streams(const thread_context *ctx)
     }
 }
 
-/* Norm one stream of these rows, and quantise it into `out`, starting at row 0 there. */
+/* Apply RMSNorm to one stream of `rows`, and quantise the result into the first rows of `out`. */
 static void quantize_normed_stream(const thread_context *ctx, int64_t stream, range rows, const activations *out)
 {
     const int64_t hidden_size = ctx->net->hidden_size;

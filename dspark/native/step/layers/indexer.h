@@ -36,7 +36,7 @@
 #include "../threads/work_stealing.h"
 #include "rope.h"
 
-/* The keys of one task's blocks stay in the L1 cache while all rows are scored against them. */
+/* A thread scores this many blocks at a time, so that their keys stay in the L1 cache for all rows. */
 #define BLOCKS_PER_TASK 48
 
 _Static_assert(BLOCKS_PER_TASK % KEY_TILE == 0, "a tile must not write the scores of another task");
@@ -53,7 +53,7 @@ INLINE int drops_blocks(const thread_context *ctx, int64_t row)
     return complete_blocks(ctx, row) > ctx->net->sparse.selected_blocks;
 }
 
-/* Return the largest number of blocks that any of these rows must score, or 0 if none of them drops blocks. */
+/* Return the largest number of blocks that any of these rows must score, or 0 if no row `drops_blocks`. */
 static int64_t blocks_to_score(const thread_context *ctx, range rows)
 {
     int64_t blocks = 0;
@@ -214,8 +214,7 @@ static void score_blocks(const thread_context *ctx)
         }
 }
 
-/* Scores are never negative, so their bit patterns sort as they do. Masking the sign gives a NaN a place in that
- * order. */
+/* Scores are never negative, so their bit patterns have the same order. Masking the sign makes a NaN sort last. */
 #define MAGNITUDE_MASK 0x7fffffff
 
 INLINE int32_t score_bits(const float *score)

@@ -2,7 +2,7 @@
  * greedy decoding.
  *
  * A *stage* is a parallel step that all threads run, with a barrier after it. A *row* is one token of the batch. A
- * *column* is one output feature.
+ * *panel* is the PANEL_COLUMNS logits (columns) that a matmul kernel computes at once, in two vectors.
  */
 #ifndef DSPARK_STEP_LAYERS_LM_HEAD_H
 #define DSPARK_STEP_LAYERS_LM_HEAD_H
@@ -23,7 +23,7 @@
 #include "../stages/tasks.h"
 #include "../step.h"
 
-/* Return cap * tanh(x / cap). The term x * 0 keeps a non-finite logit so, or a broken pass would go unnoticed. */
+/* Return cap * tanh(x / cap). Adding x * 0 turns a non-finite logit into NaN, so that the error is noticed. */
 INLINE vec_f32 soft_cap(vec_f32 x, float cap) { return cap - 2 * cap / (vec_exp(x * (2 / cap)) + 1.0f) + x * 0.0f; }
 
 /* Keep the larger logit, and of equal ones the lower token. A NaN counts as infinite, so that it is never lost. */
@@ -34,8 +34,8 @@ INLINE void update_argmax(argmax_candidate *best, float logit, int64_t token)
         *best = (argmax_candidate){logit, (int32_t)token};
 }
 
-/* Stage: compute the logits, and each thread's argmax of its own columns. They are compared while still in registers,
- * because afterwards they are scattered over the caches of all cores. */
+/* Stage: compute the logits, and each thread's argmax of its own columns. Each logit is compared at once, because
+ * afterwards the logits are scattered over the caches of all cores. */
 static void lm_head(const thread_context *ctx)
 {
     const matrix *head = &ctx->net->lm_head;
@@ -56,8 +56,7 @@ static void lm_head(const thread_context *ctx)
                 y[r][v] = cap ? soft_cap(y[r][v] * scale, cap) : y[r][v] * scale;
                 store(logits + column + v * LANES, y[r][v]);
             }
-            /* Scan the panel only if some lane is not below the best logit so far. A true comparison is -1, and a false
-             * one 0. */
+            /* Scan the panel unless all lanes are below the best logit. A true comparison is -1, and a false one 0. */
             if (ctx->pass->argmax_tokens &&
                 !reduce_max_i32((y[r][0] < broadcast(best->logit)) & (y[r][1] < broadcast(best->logit))))
                 for (int64_t token = column; token < min_i64(column + PANEL_COLUMNS, ctx->net->vocab_size); token++)
@@ -66,15 +65,16 @@ static void lm_head(const thread_context *ctx)
     }
 }
 
-/* Write the logits and the other outputs of the rows in `pass->logit_rows`. */
+/* Write the logits, last hidden states, residual streams and argmax tokens of the rows in `pass->logit_rows`. */
 static void run_lm_head(thread_context *ctx)
 {
     const pass_args *pass = ctx->pass;
     const int64_t rows = pass->logit_count;
     for (int64_t i = 0; i < ctx->max_threads * rows; i++)
         ctx->argmax_candidates[i] = (argmax_candidate){-INFINITY, -1};
-    run_stage_with_norm(
-        ctx, lm_head, (norm_request){ctx->net->norm, rows, {&ctx->net->lm_head}, pass->logit_rows, pass->last_hidden});
+    run_stage_with_norm(ctx, lm_head,
+                        (norm_request){ctx->net->norm, rows, .consumers = {&ctx->net->lm_head},
+                                       .row_indices = pass->logit_rows, .float_output = pass->last_hidden});
     for (int64_t row = 0; pass->streams && row < rows; row++) {
         const int64_t width = streams_width(ctx->net);
         const int64_t source = pass->logit_rows ? pass->logit_rows[row] : row;

@@ -7,7 +7,7 @@
  *   moe_combine              add the weighted outputs and the shared expert's to the residual stream
  *
  * A *choice* is one pair of a row and a selected expert. Each choice has its own output buffer, and a row's outputs are
- * added in the order of its logits. So neither the other rows nor the threads change its bits.
+ * added in the order of its router logits. So its result depends neither on the other rows nor on the threads.
  *
  * A *stage* is a parallel step that all threads run, with a barrier after it. A *row* is one token of the batch. A
  * *tile* is up to TILE_ROWS rows (tokens) that are multiplied at once.
@@ -44,8 +44,7 @@ static void moe_router(const thread_context *ctx)
     matmul(ctx, router, &normed, ctx->pass->rows, /*addend=*/NULL, /*scale=*/1, ctx->routing.scores);
 }
 
-/* Write the indices of the `top_k` highest scores in descending order, by insertion sort. Of equal ones, the first
- * wins. */
+/* Write the indices of the `top_k` highest scores, best first, by insertion sort. The lower index wins a tie. */
 static void top_k_experts(const float *scores, int64_t count, int64_t top_k, int32_t *experts)
 {
     for (int32_t expert = 0; expert < count; expert++) {
@@ -79,7 +78,7 @@ static void moe_select_experts(const thread_context *ctx)
     }
 }
 
-/* Sort the choices by expert with a counting sort, and cut them into batches. The driving thread does this alone. */
+/* Counting-sort the choices by expert, and cut them into batches, on one thread. Another rank's expert is -1. */
 static void sort_choices_by_expert(thread_context *ctx)
 {
     moe_routing *routing = &ctx->routing;
@@ -120,8 +119,8 @@ INLINE int64_t expert_claim_limit(const thread_context *ctx) { return ctx->pass-
      .max_claim = expert_claim_limit(ctx),                                                                             \
      .over_experts = 1}
 
-/* Consecutive tasks of one expert batch, which a thread computes together. In decoding, most batches have one row. A
- * single task's activation and quantisation are then one long dependency chain, during which no weights are read. */
+/* Consecutive tasks of one expert batch, which a thread computes together. In decoding, most batches have one row, so a
+ * single task's activation and quantisation would be one long dependency chain, which leaves the memory bus idle. */
 typedef struct {
     const expert_batch *batch;
     range columns; /* output features within the expert */
@@ -295,8 +294,7 @@ static void moe_combine(const thread_context *ctx)
     }
 }
 
-/* Return the thread count for one of the experts' matmuls. Computing four rows costs about as much as reading an
- * expert. */
+/* Return the thread count for an MoE matmul. Computing four rows costs about as much as reading an expert. */
 INLINE int threads_for_experts(const thread_context *ctx, const matrix *weight)
 {
     const int64_t expert_reads = max_i64(ctx->routing.batch_count, ctx->pass->rows * ctx->net->active_experts / 4);

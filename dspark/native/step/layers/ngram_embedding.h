@@ -90,8 +90,7 @@ INLINE float *cached_conv_input(const thread_context *ctx, int64_t slot, int64_t
     return ctx->cache->ngram_inputs + (slot * ring_rows + position % ring_rows) * streams_width(ctx->net);
 }
 
-/* Return the convolution's input at a position, from this pass or from the cache, or NULL before the sequence
- * starts. */
+/* Return the convolution's input at a position, from this pass or from the cache. A negative position gives NULL. */
 INLINE const float *conv_input_at(const thread_context *ctx, const segment *seg, int64_t position)
 {
     if (position < seg->start_position)

@@ -78,7 +78,7 @@ static void gate_per_layer_input(const thread_context *ctx)
     }
 }
 
-/* Stage: project that back to the hidden size, for the residual stream. */
+/* Stage: project `ctx->intermediate` back to the hidden size, for the residual stream. */
 static void add_per_layer_output(const thread_context *ctx)
 {
     matmul_into_residual(ctx, &current_layer(ctx)->per_layer_out, &ctx->intermediate);

@@ -1,8 +1,8 @@
 /* The two ends of a *pipeline stage*, which is a network that holds only some consecutive layers of a model.
  *
- * The residual stream leaves one pipeline stage and enters the next in fp32, as it lies in memory between two layers.
- * So the pipeline computes the bits of the whole model. With hyper-connections, all streams travel, and the mixer of a
- * layer's input belongs to the pipeline stage that has that layer.
+ * The residual stream leaves one pipeline stage and enters the next unchanged, in fp32, so a pipeline is bit-identical
+ * to the whole model. With hyper-connections, all residual streams are sent, and the next pipeline stage mixes them.
+ * "Stage:" below marks a function that all threads run in parallel, and has nothing to do with pipelines.
  */
 #ifndef DSPARK_STEP_LAYERS_PIPELINE_ENDS_H
 #define DSPARK_STEP_LAYERS_PIPELINE_ENDS_H
@@ -14,9 +14,9 @@
 #include "../stages/tasks.h"
 #include "../step.h"
 
-/* The entry of `tap_layers` for the last layer of the previous pipeline stage. A layer's tap is the input of the next
- * layer, which with hyper-connections only that layer's mixer can compute. In a whole model, and in its first pipeline
- * stage, this is therefore the tap of the embedding. */
+/* The entry of `tap_layers` that exports this network's input for a drafter: the embedding, or else the hidden state
+ * after the previous pipeline stage's last layer. That stage cannot export it, because with hyper-connections it is the
+ * output of the next layer's mixer. */
 #define PRECEDING_LAYER (-1)
 
 /* Return the number of floats in a row of all residual streams. */

@@ -2,8 +2,8 @@
  * writes to the KV cache. The queries go to `ctx->queries`, where attention.h or sparse_attention.h reads them.
  *
  * A *stage* is a parallel step that all threads run, with a barrier after it. A *tile* is up to TILE_ROWS rows (tokens)
- * that are multiplied at once. A *panel* is PANEL_COLUMNS columns (output features), interleaved with one per SIMD
- * lane.
+ * that are multiplied at once. A *panel* is PANEL_COLUMNS columns (output features), interleaved with one per
+ * SIMD lane.
  */
 #ifndef DSPARK_STEP_LAYERS_QKV_PROJECTION_H
 #define DSPARK_STEP_LAYERS_QKV_PROJECTION_H
@@ -46,8 +46,8 @@ INLINE void prefetch_kv_for_write(const thread_context *ctx, int is_key, range r
     }
 }
 
-/* Store a key, before its norm and RoPE, as the value of a layer without a V matrix. This undoes the pairing of the
- * dimensions for RoPE, which values do not have. */
+/* Store a key, before its norm and RoPE, as the value of a layer without a V matrix. A key's dimensions are reordered
+ * so that RoPE's pairs are adjacent, and the value gets their original order back. */
 static void store_key_as_value(const thread_context *ctx, const decoder_layer *layer, row_location location,
                                int64_t head, const float *key)
 {
@@ -64,8 +64,8 @@ static void store_key_as_value(const thread_context *ctx, const decoder_layer *l
     store_value(&kv, location.position, /*first_dim=*/0, value, layer->head_dim);
 }
 
-/* Stage: compute the queries, and store the keys and values. A pass that only fills the cache from taps has no
- * queries. */
+/* Stage: compute the queries, and store the keys and values. A pass with `tap_inputs` fills a drafter's KV cache from
+ * the target's hidden states, and has no queries. */
 static void qkv_projection(const thread_context *ctx)
 {
     const network *net = ctx->net;
@@ -79,7 +79,7 @@ static void qkv_projection(const thread_context *ctx)
         {&layer->k, layer->k_norm, query_columns},
         {&layer->v, layer->v_norm, query_columns + layer->k.out_features},
     };
-    /* A norm or an integer scale needs the whole head in one task. Otherwise a task is one panel. */
+    /* A thread's task is a whole head if it is normalised or stored as integers, and otherwise one panel. */
     const int needs_whole_heads =
         layer->q_norm || layer->v_norm || !layer->v.out_features || ctx->cache->scales || ctx->cache->is_int16;
     const int64_t task_width = needs_whole_heads ? head_dim : PANEL_COLUMNS;
@@ -96,9 +96,9 @@ static void qkv_projection(const thread_context *ctx)
         current = projection_at(projections, /*count=*/3, column);
         const int is_query = current->weight == &layer->q;
         const int is_key = current->weight == &layer->k;
-        const int64_t output = column - current->first_column;
-        const int64_t head = output / head_dim;
-        const int64_t dim = output % head_dim;
+        const int64_t output_feature = column - current->first_column;
+        const int64_t head = output_feature / head_dim;
+        const int64_t dim = output_feature % head_dim;
         /* This is the head's index for row 0 in `ctx->queries`, which is [KV heads, rows, heads_per_kv]. */
         const int64_t first_query = head / heads_per_kv * total_rows * heads_per_kv + head % heads_per_kv;
         const kv_transform *transform = transform_of(layer, is_query ? head / heads_per_kv : head);
@@ -111,9 +111,9 @@ static void qkv_projection(const thread_context *ctx)
         /* Project this task's rows. */
         const int64_t tile_count = ceil_div(rows.end - rows.begin, TILE_ROWS);
         for (int64_t panel = 0; panel < task_width / PANEL_COLUMNS; panel++)
-            matmul_tiles(current->weight, output + panel * PANEL_COLUMNS, &normed, rows,
+            matmul_tiles(current->weight, output_feature + panel * PANEL_COLUMNS, &normed, rows,
                          ctx->head_products + panel * tile_count);
-        /* Norm, rotate and store each of them. */
+        /* Apply the head's norm, RoPE and any int8 `kv_transform` to each row, and store it. */
         for (int64_t row = rows.begin; row < rows.end; row++) {
             _Alignas(64) float head_row[MAX_HEAD_DIM];
             for (int64_t panel = 0; panel < task_width / PANEL_COLUMNS; panel++)

@@ -1,13 +1,13 @@
 /* The stage of block-sparse attention. Each row attends to the KV blocks that indexer.h has selected for it, and to its
  * own incomplete block.
  *
- * Every row selects different blocks, so most of a panel of positions would be read in vain. These models therefore
- * have a row-major KV cache, in which a block is contiguous. The query heads that share a KV head, a *group*, read it
- * together.
+ * Every row selects different blocks, so the usual KV layout, which interleaves positions, would waste most of each
+ * read. These models therefore have a row-major KV cache, in which a block is contiguous. The query heads that share a
+ * KV head, a *group*, read it together.
  *
- * A row's positions are listed in ascending order, and the list is cut into splits of SPARSE_KV_SPLIT entries, which
- * are merged as in attention/softmax.h. The list depends only on the row's own sequence, so its bits are the same in
- * any batch and with any number of threads.
+ * A row's positions are listed in ascending order, and the list is cut into splits of SPARSE_KV_SPLIT entries, whose
+ * unnormalised results (*partials*) are merged as in FlashDecoding. The list depends only on the row's own sequence, so
+ * the result is bit-identical in any batch and with any number of threads.
  *
  * A *stage* is a parallel step that all threads run, with a barrier after it. A *row* is one token of the batch.
  */

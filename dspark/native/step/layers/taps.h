@@ -4,8 +4,8 @@
  * The target model's pass writes them with `write_tap`. The drafter concatenates them and projects them to its own
  * hidden size, and forward.h then computes its keys and values from the result.
  *
- * A tap is numbered by its layer. A number from `layer_count` on stands for the final hidden state, unless it is that
- * of a `STREAM_MEAN`.
+ * An entry n of `tap_layers` asks for the hidden state after layer n, and STREAM_MEAN + n for the mean of the residual
+ * streams after layer n. Any other entry from `layer_count` on asks for the final hidden state.
  */
 #ifndef DSPARK_STEP_LAYERS_TAPS_H
 #define DSPARK_STEP_LAYERS_TAPS_H
@@ -21,10 +21,10 @@
 #include "../stages/tasks.h"
 #include "../step.h"
 
-/* An entry of `tap_layers` with this added asks for the mean of the residual streams after that layer. It must equal
- * `STREAM_MEAN` in dspark/models/description.py. */
+/* This must equal `STREAM_MEAN` in dspark/models/description.py. */
 #define STREAM_MEAN 0x4000
 
+/* The bounds are lowered by 1, because the layer may be -1, which stands for the network's input. */
 INLINE int is_stream_mean(int64_t tap) { return tap >= STREAM_MEAN - 1 && tap < 2 * STREAM_MEAN - 1; }
 
 /* Return the sum of the widths of the pass's first `count` taps. */
@@ -53,9 +53,9 @@ static void average_streams(const thread_context *ctx, int64_t row, float *out)
     }
 }
 
-/* Stage: write the current hidden state to tap `ctx->tap_index`, in bf16. A layer's tap is the input of whatever
- * follows that layer, or with `STREAM_MEAN` the mean of the streams. The final tap is the residual stream after the
- * last norm, or all streams before the last mixer. */
+/* Stage: write the current hidden state to tap `ctx->tap_index`, in bf16. A layer's tap is the next layer's input, or
+ * with STREAM_MEAN the mean of the residual streams. The final tap is the output of the last norm, or with
+ * hyper-connections the concatenation of all streams. */
 static void write_tap(const thread_context *ctx)
 {
     const int is_last = ctx->layer_index == ctx->net->layer_count;

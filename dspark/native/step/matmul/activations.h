@@ -4,7 +4,8 @@
  * one scale per block of 32 inputs. They have 8 bits, like ggml's Q8_1, or 16 bits, whose error is far below that of
  * the weights. Matrices of different formats may share one input, so a buffer can hold it in several encodings at once.
  *
- * Rows (tokens) are grouped into *tiles* of TILE_ROWS, and a tile is a series of `activation_block`.
+ * Rows (tokens) are grouped into *tiles* of TILE_ROWS, and a tile is a series of `activation_block`. A *quant* is a
+ * quantised integer. SDOT and SMMLA are ARM's int8 dot products, and VPDPBUSD is that of x86's VNNI.
  */
 #ifndef DSPARK_STEP_MATMUL_ACTIVATIONS_H
 #define DSPARK_STEP_MATMUL_ACTIVATIONS_H
@@ -42,10 +43,11 @@ INLINE int encoding_for(int64_t format, int64_t int8_activations)
 /* Return the offset that makes signed weights unsigned for `dot_i8`, when they are multiplied with this encoding. */
 INLINE int unsigned_offset(int encoding) { return encoding == ACT_INT8_BOUNDED ? 128 : zero_point(FORMAT_Q6_K); }
 
-/* With VNNI, each int16 of a pair of sums is raised by 2^15, so that a negative one borrows nothing from the other. */
+/* The K-quant kernels keep two int16 sums in one 32-bit lane. VNNI adds to the whole lane, so both sums are biased by
+ * 2^15, which keeps a negative sum from borrowing from the other. */
 #define PAIRED_SUM_BIAS ((int32_t)0x80008000)
 
-/* Return the accumulators with which `dot_sub_block_pair` in k_quant_sums.h starts its two sums from these values. */
+/* Pack `first` and `second` as the initial values of those two sums, for `dot_sub_block_pair` in k_quant_sums.h. */
 INLINE vec_i32 start_of_paired_sums(vec_i32 first, vec_i32 second)
 {
     if (DOT_INSTRUCTION == DOT_VPDPBUSD)
@@ -69,7 +71,7 @@ typedef struct {
     char quants[];
 } activation_block;
 
-/* This makes the low byte of an int16 activation signed for SDOT. With SMMLA comes USMMLA, which takes it as it is. */
+/* This makes the low byte of an int16 activation signed, for SDOT. CPUs with SMMLA can multiply unsigned bytes. */
 #define LOW_BYTE_OFFSET (DOT_INSTRUCTION == DOT_SDOT ? 128 : 0)
 
 INLINE int64_t row_quant_bytes(int int8_activations) { return int8_activations ? BLOCK : 2 * BLOCK; }
@@ -81,8 +83,7 @@ INLINE int64_t activation_block_bytes(int int8_activations)
 /* This many bytes of a row's quants are always adjacent. */
 #define ADJACENT_QUANT_BYTES (DOT_INSTRUCTION == DOT_SMMLA ? 8 : BLOCK / 2)
 
-/* Return where a `byte` of row `r` is in `activation_block.quants`. For SMMLA, each two rows alternate every eight
- * bytes. */
+/* Return the offset of a `byte` of row `r` in `activation_block.quants`. SMMLA interleaves two rows by 8 bytes. */
 INLINE int64_t quant_offset(int int8_activations, uint64_t r, uint64_t byte)
 {
     if (DOT_INSTRUCTION == DOT_SMMLA)
@@ -98,7 +99,7 @@ INLINE const activation_block *int8_block_at(const char *tile, int index)
 /* The rows of a tile, rounded up to whole vectors. */
 #define TILE_LANES (TILE_ROWS > LANES ? TILE_ROWS : LANES)
 
-/* The eight block scales of a super-block in ACT_INT8_FOR_Q4_K, rounded to integer multiples of one unit. That lets the
+/* The eight block scales of 256 inputs in ACT_INT8_FOR_Q4_K, rounded to integer multiples of one unit. That lets the
  * kernel sum a whole super-block in integers. Each int32 is two int16, for the two blocks of a pair. */
 typedef struct {
     float unit[TILE_LANES];
@@ -142,8 +143,7 @@ static activations alloc_activations_with_super_scales(arena *scratch, int64_t r
     return out;
 }
 
-/* Return a view of `buffer` with the width and the encodings that the matrices in `consumers` read. NULL ends the
- * list. */
+/* Return a view of `buffer` with the width and the encodings that the NULL-terminated `consumers` read. */
 static activations inputs_for(const activations *buffer, const matrix *const *consumers)
 {
     activations out = {.in_features = consumers[0] ? consumers[0]->in_features : 0};

@@ -1,6 +1,6 @@
 /* The exact integer dot products of one block of weights with a tile of activations. `dot_block_part` is the entry
- * point, and gemm_quantized.h explains the parameters. The code here serves x86 and plain C, which broadcast each group
- * of activations. NEON has its own in block_dots_neon.h.
+ * point. This file serves x86 and plain C, and block_dots_neon.h serves NEON. ROWS (the tile's rows), LAYOUT (the
+ * weights' format) and INT8 (int8 instead of int16 activations) are compile-time constants.
  *
  * A *block* is 32 inputs that share a scale. A *tile* is up to TILE_ROWS rows (tokens) that are multiplied at once. A
  * *group* is the two or four inputs that one lane multiplies at once.
@@ -19,7 +19,7 @@
 #include "weight_prefetch.h"
 
 /* A block is summed in one part of 32 inputs, or in two parts of 16. It needs two if each half has its own scale, or if
- * quants above 16 could overflow an int16 accumulator over the whole block. */
+ * weights above 16 could overflow an int16 accumulator over the whole block. */
 #ifdef INT16_ACCUMULATORS
 #define HAS_LARGE_QUANTS(LAYOUT)                                                                                       \
     (low_bits(LAYOUT) + high_bits(LAYOUT) > 4 || (LAYOUT) == FORMAT_IQ4_NL || (LAYOUT) == FORMAT_IQ4_XS)
@@ -83,7 +83,7 @@ INLINE void start_accumulators(const int ROWS, const int LAYOUT, const int INT8,
     }
 }
 
-/* Set `acc` to the dot products of one part of a block, still in the instructions' own accumulator format. */
+/* Set `acc` to the dot products of one part of a block, which may still be two int16 sums in each lane. */
 INLINE void accumulate_block_part(const int ROWS, const int LAYOUT, const int INT8, vec_i32 lookup_table,
                                   const char *block, const activation_block *x_block, unsigned part, vec_i32 acc[][2])
 {

@@ -1,10 +1,10 @@
-/* NEON's integer dot products of one block of weights with a tile of activations. gemm_quantized.h explains the
- * parameters.
+/* NEON's integer dot products of one block of weights with a tile of activations. ROWS (the tile's rows), LAYOUT (the
+ * weights' format) and INT8 (int8 instead of int16 activations) are compile-time constants.
  *
- * Some inputs of every row stay in registers while the weights pass by, so nothing is broadcast or loaded twice.
+ * Some inputs of every row stay in registers while the weights are streamed, so nothing is broadcast or loaded twice.
  * SDOT takes a group from one lane of a row's register. SMMLA takes eight inputs of two rows and of two columns, and so
  * leaves the sums of rows r and r + 1 *zipped*: acc[r][v] has columns 0 and 1 of both, and acc[r + 1][v] columns 2 and
- * 3. An odd last row gets a partner whose sums are ignored.
+ * 3. An odd last row is paired with a dummy row, whose sums are ignored.
  *
  * A *block* is 32 inputs that share a scale. A *tile* is up to TILE_ROWS rows (tokens) that are multiplied at once. A
  * *group* is the two or four inputs that one lane multiplies at once.
@@ -29,10 +29,9 @@ INLINE int keeps_sums_in_neon_registers(const int ROWS)
 
 #ifdef NEON_VECTORS
 
-/* The number of rows that one instruction multiplies. */
-#define ROW_STEP_OF_DOT (DOT_INSTRUCTION == DOT_SMMLA ? 2 : 1)
+#define ROWS_PER_INSTRUCTION (DOT_INSTRUCTION == DOT_SMMLA ? 2 : 1)
 
-INLINE int accumulated_rows(const int ROWS) { return (int)round_up(ROWS, ROW_STEP_OF_DOT); }
+INLINE int accumulated_rows(const int ROWS) { return (int)round_up(ROWS, ROWS_PER_INSTRUCTION); }
 
 INLINE void clear_accumulators(const int ROWS, vec_i32 acc[][2])
 {
@@ -48,8 +47,8 @@ INLINE void clear_accumulators(const int ROWS, vec_i32 acc[][2])
 
 #ifdef HAS_I8MM
 
-/* Add the products of `w`, which is one of the four groups that meet `x`, to vector `v` of all rows. LOW_BYTES says
- * that `x` has the low bytes of int16 activations, which are unsigned. */
+/* Add the products of the weights `w` with their inputs in `x` to acc[row][v], for all rows. `group` is from 0 to 3.
+ * LOW_BYTES says that `x` has the low bytes of int16 activations, which are unsigned. */
 INLINE void dot_group(const int ROWS, const int LOW_BYTES, vec_i32 w, const vec_i32 x[], int group, int v,
                       vec_i32 acc[][2])
 {
@@ -109,7 +108,7 @@ INLINE void dot_half_block(const int ROWS, const int LAYOUT, const int INT8, con
         /* For SMMLA, x[r] gets the first eight inputs of rows r and r + 1, and x[r + 1] their last eight. */
         vec_i32 x[TILE_ROWS];
         EACH_ROW(r, rows) {
-            const int in_pair = r % ROW_STEP_OF_DOT;
+            const int in_pair = r % ROWS_PER_INSTRUCTION;
             x[r] = (vec_i32)load(inputs + quant_offset(INT8, r - in_pair, half * BLOCK / 2 + 8 * in_pair));
         }
         EACH_VECTOR(v) {
@@ -127,7 +126,7 @@ INLINE void dot_half_block(const int ROWS, const int LAYOUT, const int INT8, con
     }
 }
 
-/* Do the same for a whole block, or for its half number `part` if the halves have their own scales. */
+/* Run `dot_half_block` on a whole block, or only on the half number `part` if each half has its own scale. */
 INLINE void dot_bytes(const int ROWS, const int LAYOUT, const int INT8, const int LOW_BYTES, vec_i32 lookup_table,
                       const char *block, const char *inputs, int part, vec_i32 acc[][2])
 {
@@ -151,7 +150,7 @@ INLINE void accumulate_block_part(const int ROWS, const int LAYOUT, const int IN
     if (INT8)
         return;
     const int rows = accumulated_rows(ROWS);
-    vec_i32 offset_dots[ROW_STEP_OF_DOT][2] = {0};
+    vec_i32 offset_dots[ROWS_PER_INSTRUCTION][2] = {0};
     if (LOW_BYTE_OFFSET) {
         clear_accumulators(/*ROWS=*/1, offset_dots);
         dot_bytes(/*ROWS=*/1, LAYOUT, INT8, /*LOW_BYTES=*/1, lookup_table, block, (const char *)negated_offsets, part,

@@ -1,7 +1,7 @@
 /* Loads quants and scales from a block of packed weights into vectors. weight_layout.h draws the bytes that it reads.
  *
  * Each function serves vector `v` (0 or 1) of a panel, with one column per lane. A *group* is the consecutive inputs
- * that fill a lane: four int8 if INT8 is set, and otherwise two int16. In the kernels, parameters in capitals are
+ * that fill a lane: four int8 if INT8 is set, and otherwise two int16. Parameters in capitals are compile-time
  * constants.
  *
  * A *quant* is the integer that stands for a quantised value. A *panel* is PANEL_COLUMNS columns (output features),
@@ -37,7 +37,7 @@ INLINE vec_i32 sign_extend_alternate_bytes(vec_u16 word, unsigned odd)
     return (vec_i32)((vec_i16)(odd ? word : word << 8) >> 8);
 }
 
-/* Extract one group from the field qs or qh, which has BITS bits per quant, and shift it to start at `dst_bit`. */
+/* Extract one group's BITS bits per quant from the field qs (low bits) or qh (high bits), shifted to `dst_bit`. */
 INLINE vec_i32 extract_bit_plane(const int INT8, const int BITS, const char *words, unsigned group,
                                  const unsigned dst_bit)
 {
@@ -106,7 +106,7 @@ INLINE vec_i32 decode_group(const int LAYOUT, const int INT8, vec_i32 lookup_tab
 #define HAS_UNSIGNED_OFFSET(LAYOUT, INT8) 0
 #endif
 
-/* Return one group as the dot product needs it. Q6_K loses its zero point here, unless that is its unsigned offset. */
+/* Return one group as the dot product needs it. Q6_K's zero point of 32 is subtracted, unless HAS_UNSIGNED_OFFSET. */
 INLINE vec_i32 load_weight_group(const int LAYOUT, const int INT8, vec_i32 lookup_table, const char *block,
                                  unsigned group, int v)
 {
@@ -155,8 +155,7 @@ INLINE void load_block_scales(const int LAYOUT, const char *super_block, const c
     }
 }
 
-/* Return a format's codebook as a table for `lookup_bytes`, with the unsigned offset added where the kernel needs
- * it. */
+/* Return a format's codebook as a table for `lookup_bytes`, plus the unsigned offset if the kernel needs it. */
 INLINE vec_i32 load_codebook(const int LAYOUT, const int INT8, int64_t format)
 {
     const uint8_t offset = HAS_UNSIGNED_OFFSET(LAYOUT, INT8) ? (uint8_t)unsigned_offset(encoding_for(format, INT8)) : 0;

@@ -1,7 +1,8 @@
 /* Reads one column of a packed matrix back as fp32, like ggml's get_rows. This is the embedding lookup, so a tied
  * embedding and LM head need only one packed copy.
  *
- * A *panel* is PANEL_COLUMNS columns (output features), interleaved with one per SIMD lane.
+ * A *panel* is PANEL_COLUMNS columns (output features), interleaved with one per SIMD lane. A *group* is the two or
+ * four consecutive inputs whose quantised weights (*quants*) fill one lane.
  */
 #ifndef DSPARK_STEP_MATMUL_DEQUANTIZE_H
 #define DSPARK_STEP_MATMUL_DEQUANTIZE_H
@@ -14,11 +15,11 @@
 #include "k_quant_sums.h"
 #include "weight_layout.h"
 
-/* Say where a column's quants of one group are: in which decoded group, and in which lane. SMMLA's order zips them. */
+/* Return the group and the lane in which a column's group is stored. Only the layout for ARM's SMMLA moves them. */
 INLINE int stored_group(int group, int lane) { return DOT_INSTRUCTION == DOT_SMMLA ? (group & ~1) + lane / 2 : group; }
 INLINE int stored_lane(int group, int lane) { return DOT_INSTRUCTION == DOT_SMMLA ? lane % 2 * 2 + group % 2 : lane; }
 
-/* Dequantise the column in `lane` of vector `v`, from a panel in a layout of gemm_k_quants.h. */
+/* Dequantise the column in `lane` of vector `v`, from a Q4_K or Q6_K panel that is packed for int8 activations. */
 static void dequantize_k_quant_column(int layout, const char *super_block, int v, int lane, int64_t in_features,
                                       float *out)
 {
@@ -38,6 +39,7 @@ static void dequantize_k_quant_column(int layout, const char *super_block, int v
                 const vec_i32 quants =
                     load_k_quant_group(layout, pair + group / 8 * block_stride, stored_group(group % 8, lane), v);
                 for (int i = 0; i < 4; i++) {
+                    /* For PMADDUBSW, a group has two inputs of each sub-block of the pair. */
                     const int input =
                         DOT_INSTRUCTION == DOT_PMADDUBSW ? i / 2 * sub_block_size + 2 * group + i % 2 : 4 * group + i;
                     const int sub_block = input < sub_block_size ? 0 : 1;

@@ -2,7 +2,7 @@
  * one panel (see weight_layout.h). Attention uses it too, with keys or values as the weights.
  *
  * Parameters in capitals are constants after inlining. Each output is summed in the order of the inputs, so a row's
- * bits do not depend on the other rows.
+ * result does not depend on the other rows.
  *
  * A *tile* is up to TILE_ROWS rows (tokens) that are multiplied at once. A *panel* is PANEL_COLUMNS columns (output
  * features), interleaved with one per SIMD lane.
@@ -23,8 +23,7 @@
 /* Return the bytes per element of a float or KV cache format. */
 INLINE int element_size(const int FORMAT) { return FORMAT == FORMAT_F32 ? 4 : FORMAT == FORMAT_KV_INT8 ? 1 : 2; }
 
-/* Load one input's weights for vector `v` of a panel, as fp32. bf16 stores inputs in pairs, and needs
- * `index_in_pair`. */
+/* Load one input's weights for vector `v` of a panel, as fp32. Only bf16, stored in pairs, uses `index_in_pair`. */
 INLINE vec_f32 load_float_weights(const int FORMAT, const char *src, int index_in_pair, int v)
 {
     if (FORMAT == FORMAT_BF16) {

@@ -3,12 +3,12 @@
  * those of gemm_ternary.h. With int8 activations, it leaves Q4_K and Q6_K to gemm_k_quants.h.
  *
  * For each block of 32 inputs, it computes exact integer dot products, multiplies them by the scales of both sides, and
- * adds them to the fp32 result. Every row goes through the same operations, so its bits do not depend on the other
+ * adds them to the fp32 result. Every row goes through the same operations, so its result does not depend on the other
  * rows.
  *
  * Parameters in capitals are constants after inlining. ROWS is the number of rows, LAYOUT the weights' layout (see
  * weight_layout.h), and INT8 says whether the activations are int8 (1) or int16 (0). It may also be INT8_CACHED, which
- * is int8 with unpaced prefetches, for weights that are already in the cache.
+ * is int8 without the pauses between prefetches, for weights that are in the CPU's cache.
  */
 #ifndef DSPARK_STEP_MATMUL_GEMM_QUANTIZED_H
 #define DSPARK_STEP_MATMUL_GEMM_QUANTIZED_H
@@ -25,7 +25,7 @@
 #include "weight_layout.h"
 #include "weight_prefetch.h"
 
-/* Recover the sum of row r's quants in one half of a block from its `offset_correction`. Q2_K's mins need it. */
+/* Return the sum of row r's quantised activations in half a block, which Q2_K multiplies by the weights' min. */
 INLINE vec_f32 half_block_quant_sum(const int INT8, const activation_block *x_block, int half, int r)
 {
     const vec_i32 correction = broadcast_word(x_block->offset_correction[half] + r);
@@ -56,7 +56,7 @@ INLINE void scale_and_accumulate_row(const int LAYOUT, const int INT8, const vec
     COMPILER_BARRIER();
 }
 
-/* Do that for all rows of a tile. */
+/* Load the weights' scales, and run `scale_and_accumulate_row` for all rows of a tile. */
 INLINE void scale_and_accumulate(const int ROWS, const int LAYOUT, const int INT8, const char *super_block,
                                  const char *block, const activation_block *x_block, int half, vec_i32 acc[][2],
                                  output_tile y)

@@ -2,11 +2,12 @@
  *
  * At two bits per weight, arithmetic takes about as long as reading, even for one row. So this kernel does less for
  * each block than gemm_quantized.h, whose dot products and parameters it shares. It multiplies the unsigned quants q as
- * they are, and applies the scale d and the zero point only once for all blocks under a header:
+ * they are, and applies the scale d and the zero point only once for the two or four blocks that share d:
  *
  *   sum of d * (q - 1) * x  =  d * (sum of q * x  -  sum of x)
  *
- * A *block* is 32 inputs that share a scale. A *quant* is the integer that stands for a quantised value.
+ * A *block* is 32 inputs. A *quant* is a quantised integer. ROWS and INT8 (int8 activations) are compile-time
+ * constants.
  */
 #ifndef DSPARK_STEP_MATMUL_GEMM_TERNARY_H
 #define DSPARK_STEP_MATMUL_GEMM_TERNARY_H

@@ -13,8 +13,7 @@
 
 /* The supported GGUF types, as X(name, ggml_type number, packed format, bytes per 256 weights in the file).
  *
- * Q2_0_MERGED is no type of ggml. Python passes it for Q2_0 after checking that each pair of blocks has equal scales.
- */
+ * Q2_0_MERGED is not a ggml type. Python passes it for Q2_0 after checking that both blocks of a pair share a scale. */
 #define GGUF_QUANT_TYPES(X)                                                                                            \
     X(Q8_0, 8, Q8_0, 272)                                                                                              \
     X(Q4_0, 2, Q4_0, 144)                                                                                              \
@@ -57,7 +56,7 @@ typedef struct {
 
 /* Loop over the four words of `unpacked_block.quants`. */
 #define EACH_WORD(i) UNROLLED_BY(4) for (int i = 0; i < 4; i++)
-#define ONE_PER_BYTE 0x0101010101010101u
+#define ONE_PER_BYTE 0x0101010101010101u /* Multiplying a byte by this repeats it in all eight bytes of a word. */
 
 /* Read a little-endian integer of up to eight bytes. */
 INLINE uint64_t read_uint(const uint8_t *src, const size_t bytes)

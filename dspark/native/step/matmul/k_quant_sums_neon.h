@@ -1,5 +1,8 @@
-/* NEON's integer sums for gemm_k_quants.h, which explains the arithmetic and draws the layouts. A sub-block's dot
- * products fit int16, so one register holds those of a whole panel, and a widening multiplication applies their scales.
+/* NEON's integer dot products of Q4_K and Q6_K weights with int8 activations, for gemm_k_quants.h, which draws the
+ * layouts. A *sub-block* is the 32 (Q4_K) or 16 (Q6_K) weights that share an integer scale. Its dot products fit int16,
+ * so one register holds those of all eight columns, and a widening multiplication applies their scales.
+ *
+ * `strip` is unused, because only AVX2 has the prefill kernel that passes one.
  */
 #ifndef DSPARK_STEP_MATMUL_K_QUANT_SUMS_NEON_H
 #define DSPARK_STEP_MATMUL_K_QUANT_SUMS_NEON_H
@@ -51,7 +54,7 @@ INLINE void sum_q6_k_block(const int ROWS, const char *block, const activation_b
     }
 }
 
-/* Add the dot products of a pair of Q4_K blocks to `sums`, each multiplied by its scale and by its row's multiple. */
+/* Add the dot products of two Q4_K blocks to `sums`, times the integer scales of weights and rows (`multiples`). */
 INLINE void add_q4_k_pair(const int ROWS, const char *blocks, const char *x_tile, const int32_t *multiples,
                           strip_cursor *strip, vec_i32 sums[][2])
 {
@@ -79,7 +82,7 @@ INLINE void add_q4_k_pair(const int ROWS, const char *blocks, const char *x_tile
     }
 }
 
-/* Set `sums` to the sum of each Q4_K block's min times its element of `x_scales->sums`. */
+/* Set `sums` to the sum, over eight Q4_K blocks, of the block's min times its activations' sum (`x_scales->sums`). */
 INLINE void sum_q4_k_mins(const int ROWS, const char *blocks, const super_block_scales *x_scales, vec_i32 sums[][2])
 {
     const int block_stride = block_bytes(FORMAT_Q4_K) * PANEL_COLUMNS;
@@ -93,7 +96,7 @@ INLINE void sum_q4_k_mins(const int ROWS, const char *blocks, const super_block_
         EACH_ROW(r, ROWS) {
             const vec_i32 x = (vec_i32)load(x_scales->sums[word] + r / LANES * LANES);
             EACH_VECTOR(v) {
-                /* The low bytes follow the high bytes from word 2 on. */
+                /* Words 0 and 1 hold the sums' high bytes, and words 2 and 3 their low bytes. */
                 const vec_i32 so_far = word == 0 ? (vec_i32){0} : word == 2 ? sums[r][v] << 8 : sums[r][v];
                 sums[r][v] = dot_i8_by_lane(so_far, mins[v], x, r % LANES);
             }

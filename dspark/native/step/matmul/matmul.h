@@ -24,8 +24,8 @@ typedef void float_kernel(int row_count, const char *panel, const float *x, int6
                           output_tile y);
 
 /* Each layout gets an int16 and an int8 kernel, as X(layout, INT8, dispatch macro). Less common layouts are specialised
- * for fewer row counts, to save compile time. Low-bit weights are seldom worth int16 activations. MXFP4 is
- * common in large MoE models, whose verification would pay for a full tile at five rows. */
+ * for fewer row counts, to save compile time. Low-bit weights are seldom worth int16 activations. MXFP4 gets every row
+ * count, because it is common in large MoE models, where verifying five rows would cost as much as a full tile. */
 #define COMMON_LAYOUT(X, name)                                                                                         \
     X(name, 0, DISPATCH_ROWS)                                                                                          \
     X(name, 1, DISPATCH_ROWS)
@@ -51,7 +51,7 @@ typedef void float_kernel(int row_count, const char *panel, const float *x, int6
     LOW_BIT_LAYOUT(X, Q2_K)                                                                                            \
     RARE_LAYOUT(X, NVFP4)                                                                                              \
     RARE_LAYOUT(X, TQ)
-/* These layouts also have a kernel for many tiles. Q4_1 would gain nothing from it. */
+/* These layouts also have the prefill kernel of gemm_strips.h. Q4_1 would gain nothing from it. */
 #ifdef HAS_STRIP_KERNELS
 #define STRIP_KERNELS(X)                                                                                               \
     X(Q8_0)                                                                                                            \
@@ -123,7 +123,7 @@ static quantized_kernel *const quantized_kernels[FORMAT_COUNT][2] = {
 static strip_kernel *const strip_kernels[FORMAT_COUNT] = {[FORMAT_F32] = NULL, STRIP_KERNELS(LIST_STRIP_KERNEL)};
 static float_kernel *const float_kernels[] = {FLOAT_KERNELS(LIST_FLOAT_KERNEL)};
 
-/* Finish a tile's PANEL_COLUMNS outputs from `column` on. */
+/* Apply the tensor scale and the bias, if there are any, to a tile's PANEL_COLUMNS outputs from `column` on. */
 INLINE void apply_output_scale_and_bias(const matrix *weight, int64_t column, int row_count, output_tile y)
 {
     /* NVFP4 has a scale for a whole tensor, but a matrix may concatenate several tensors, such as experts. So it keeps
@@ -157,7 +157,7 @@ static void matmul_tile(const matrix *weight, int64_t column, const activations 
     apply_output_scale_and_bias(weight, column, row_count, y);
 }
 
-/* Fewer tiles than this do not repay the unpacking of a strip. */
+/* With fewer tiles than this, the prefill kernel's unpacking of the weights costs more than it saves. */
 #define MIN_STRIP_TILES 5
 
 /* Return the kernel of gemm_strips.h for this many rows of a matrix, or NULL if each tile is computed on its own. */

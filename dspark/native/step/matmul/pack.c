@@ -1,12 +1,12 @@
 /* Repacks a weight matrix at load time, from the rows of a GGUF or float tensor into the panels that weight_layout.h
- * draws. Each row of the tensor becomes one column of a panel. Quants and scales are only reordered, so no value
- * changes.
+ * draws. Each row of the tensor becomes one column of a *panel*, which interleaves 8 to 32 columns for SIMD. Quants
+ * (quantised integers) and scales are only reordered, so no value changes.
  *
  * A panel is written from front to back, 256 inputs at a time. gguf_blocks.h first unpacks those of every column into a
  * buffer that fits the L1 cache. Their quants are then transposed and packed for four columns at once.
  *
  * This file is compiled once. It takes the panel width and the layout variants from the chosen `kernel_table`.
- * Parameters in capitals are constants after inlining, and INT8 says that the matrix will meet int8 activations.
+ * Parameters in capitals are constants after inlining, and INT8 says that the matrix is for int8 activations.
  */
 #ifdef __linux__
 #include <sys/mman.h>
@@ -54,7 +54,7 @@ INLINE block_quants transpose_quants(const unpacked_block *columns)
     return out;
 }
 
-/* Gather the quants of four adjacent `columns` in the order in which `dot` multiplies them. */
+/* Gather the quants of four adjacent `columns` in the order that the dot product instruction `dot` needs. */
 INLINE block_quants gather_quants(const unpacked_block *columns, enum dot_instruction dot)
 {
     const block_quants quants = transpose_quants(columns);
@@ -79,8 +79,7 @@ INLINE block_quants interleave_groups(const u32x4 *first, const u32x4 *second)
     return out;
 }
 
-/* Rearrange four quants into two groups for int16 activations: 0 and 2 in the low half, and 1 and 3 in the high
- * half. */
+/* Reorder four quants for int16 activations: 0 and 2 go to the word's low half, and 1 and 3 to its high half. */
 INLINE u32x4 to_int16_order(u32x4 quants, const int BITS)
 {
     const u32x4 first = (quants & 0xff) | (quants & 0xff00) << 8;
@@ -116,11 +115,11 @@ INLINE void pack_three_bits(const u32x4 *groups, uint32_t *words, int panel_colu
         store_words(words + w * panel_columns, groups[2 * w] | groups[2 * w + 1] << 3 | (top_bits[w] & 0xc0c0c0c0));
 }
 
-/* Write the quants of Q6_K, with top bits from which FOURTH_GROUP recovers every fourth group. */
+/* Write Q6_K's quants, four groups in three words. Their spare top bits let FOURTH_GROUP recover the fourth group. */
 INLINE void pack_six_bits(const u32x4 *groups, uint32_t *words, int panel_columns)
 {
     UNROLLED_BY(2) for (int half = 0; half < 2; half++, groups += 4) {
-        /* These are the six bits that the XOR still gets wrong. Each word supplies two of them. */
+        /* `missing` is what FOURTH_GROUP would get wrong without the top bits. Each word supplies two bits of it. */
         const u32x4 missing = groups[3] ^ FOURTH_GROUP(groups[0], groups[1], groups[2]);
         UNROLLED_BY(3) for (int w = 0; w < 3; w++, words += panel_columns)
             store_words(words, groups[w] | (missing << (2 + 2 * w) & ~(uint32_t)LOW_SIX_BITS));

@@ -2,10 +2,10 @@
  *
  * A block's scale is amax / 127, or amax / 32767 for int16. Normally amax is the block's largest magnitude. AVX2
  * accumulates int8 products in 16 bits, so amax is raised just enough that no weights can overflow such a sum. All
- * instruction sets do that, in order to get the same quants.
+ * instruction sets raise it, in order to get the same quants.
  *
- * Each quad of lanes (see simd/quads.h) works on a block of its own. The block's `groups` of four inputs are that quad
- * of eight vectors, and a result for the block fills the whole quad.
+ * A vector processes QUADS blocks at once, one in each *quad* of four lanes. So `groups[g]` holds the inputs 4g to 4g +
+ * 3 of each block, and a result for a block, such as its scale, is repeated in all lanes of its quad.
  *
  * A *tile* is up to TILE_ROWS rows (tokens) that are multiplied at once. A *block* is 32 inputs that share a scale. A
  * *quant* is the integer that stands for a quantised value.
@@ -93,8 +93,8 @@ INLINE vec_f32 max_one_sided_sum(const vec_f32 groups[GROUPS_PER_BLOCK], const v
  *
  * An int16 accumulator of Q6_K sums 16 weights of magnitude up to 32, so the quants' magnitudes may sum to 1,023. One
  * of Q4_K sums 32 weights from 0 to 15, so the quants of one sign may sum to 2,184. Only a block of nearly equal
- * magnitudes reaches these two limits. Eight softmax weights meet values of up to 127, so their quants may sum to 258.
- * The constants leave a margin for rounding. */
+ * magnitudes reaches these two limits. Eight softmax weights multiply values of up to 127, so their quants may sum to
+ * 258. The constants leave a margin for rounding. */
 INLINE vec_f32 safe_amax(const int encoding, const vec_f32 groups[GROUPS_PER_BLOCK],
                          const vec_f32 magnitudes[GROUPS_PER_BLOCK], vec_f32 one_sided_sum)
 {
@@ -129,7 +129,7 @@ INLINE int has_offset_correction(const int encoding)
     return encoding != ACT_SOFTMAX_WEIGHTS;
 }
 
-/* QUADS blocks on their way from floats to the fields of `activation_block`. */
+/* The intermediate results of quantising QUADS blocks, which are later stored in an `activation_block`. */
 typedef struct {
     vec_f32 groups[GROUPS_PER_BLOCK];
     vec_f32 inverse_scale;
@@ -255,8 +255,9 @@ INLINE void store_block_quants(const int encoding, const pending_blocks *blocks,
                ADJACENT_QUANT_BYTES);
 }
 
-/* Do the same for Q4_K with PMADDUBSW. A pair of blocks shares its two `activation_block`: inputs 0 to 15 go to the
- * first, and the rest to the second. `has_partner` says whether the quads 0 and 1, and 2 and 3, are such pairs. */
+/* Like `store_block_quants`, for Q4_K with PMADDUBSW. A pair of blocks shares its two `activation_block`: inputs 0 to
+ * 15 go to the first, and the rest to the second. `has_partner` says whether the quads 0 and 1, and 2 and 3, are such
+ * pairs. */
 INLINE void store_interleaved_q4_k(const pending_blocks *blocks, int quad, int index_in_pair, int has_partner,
                                    activation_block *dst, int64_t r)
 {
@@ -327,7 +328,7 @@ INLINE void quantize_blocks(const int encoding, const int ROW_STEP, const float 
     }
 }
 
-/* Do that for every encoding of `buffer`, starting at `row` and `first_input`. */
+/* Run `quantize_blocks` for every encoding of `buffer`, starting at `row` and `first_input`. */
 INLINE void quantize_in_all_encodings(const int ROW_STEP, const activations *buffer, int64_t row, int64_t first_input,
                                       const float *x, int64_t block_count)
 {
@@ -419,8 +420,7 @@ static void store_super_scales(const activations *buffer, int64_t row, int64_t e
     }
 }
 
-/* Prefetch the cache lines that `quantize_tile` will write. For interleaved Q4_K, those are in both blocks of a
- * pair. */
+/* Prefetch the cache lines that `quantize_tile` will write. Interleaved Q4_K writes to both blocks of a pair. */
 INLINE void prefetch_tile_for_write(const activations *buffer, int64_t row, int64_t first_input, int64_t row_count)
 {
     UNROLLED for (int encoding = 0; encoding < ENCODING_COUNT; encoding++) {

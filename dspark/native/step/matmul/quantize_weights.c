@@ -74,7 +74,7 @@ INLINE void quantize_with_min(int bits, const uint16_t weights[BLOCK], uint8_t *
 }
 
 /* Quantise one thread's share of the blocks. */
-static void quantize_share(void *context, int thread_index, int thread_count)
+static void quantize_on_thread(void *context, int thread_index, int thread_count)
 {
     const quantize_job job = *(const quantize_job *)context;
     const int64_t begin = job.block_count * thread_index / thread_count;
@@ -96,5 +96,5 @@ static void quantize_share(void *context, int thread_index, int thread_count)
 EXPORT void dspark_step_quantize(const char *weights, uint8_t *blocks, float *scales, int64_t block_count, int bits,
                                  int threads)
 {
-    dspark_threadpool_run(quantize_share, &(quantize_job){weights, blocks, scales, block_count, bits}, threads);
+    dspark_threadpool_run(quantize_on_thread, &(quantize_job){weights, blocks, scales, block_count, bits}, threads);
 }

@@ -5,9 +5,9 @@
  * and need no second copy. They are converted to fp32 exactly, except that FP8's two NaNs count as +-480, and a scale
  * of 2^-127 as zero.
  *
- * An output is summed in eight *ways*, each of which takes every eighth input. A vector holds half the ways of one
- * output, all of them, or those of two outputs. So a row's result has the same bits with any vector width, any other
- * rows and any number of threads.
+ * Each output has eight partial sums, each over every eighth input. A vector of 4, 8 or 16 lanes holds half of an
+ * output's partial sums, all of them, or those of two outputs. So a row's result is bit-identical with any vector
+ * width, any other rows and any number of threads.
  */
 #ifndef DSPARK_STEP_MATMUL_ROW_MAJOR_MATMUL_H
 #define DSPARK_STEP_MATMUL_ROW_MAJOR_MATMUL_H
@@ -23,9 +23,9 @@
 /* A *band* of outputs is multiplied with one chunk of the inputs at a time, so that the chunk stays in the L1 cache. */
 #define BAND_OUTPUTS 8
 #define CHUNK_INPUTS 1024
-#define OUTPUT_WAYS 8
-/* The vectors that hold the ways of a band, output after output. */
-#define BAND_VECTORS (BAND_OUTPUTS * OUTPUT_WAYS / LANES)
+#define PARTIAL_SUMS 8
+/* The vectors that hold the partial sums of a band, output after output. */
+#define BAND_VECTORS (BAND_OUTPUTS * PARTIAL_SUMS / LANES)
 
 typedef struct {
     const row_major_matmul_args *args;
@@ -33,8 +33,7 @@ typedef struct {
     _Atomic int64_t next_output; /* the first output that no thread has claimed */
 } row_major_job;
 
-/* Return how many outputs a thread claims at once. With about eight claims each, a slow thread delays the others
- * little. */
+/* Return how many outputs a thread claims at once. With about eight claims each, a slow thread causes little delay. */
 INLINE int64_t claim_size(const openmp_threads *openmp, int64_t count, int64_t multiple)
 {
     return round_up(count / (8 * openmp->threads) + 1, multiple);
@@ -43,7 +42,7 @@ INLINE int64_t claim_size(const openmp_threads *openmp, int64_t count, int64_t m
 /* Load 2 * LANES of the 64 FP8 weights from `first_input` on, sign-extended, for dst[j][v] in `fp8_to_f16`. */
 INLINE vec_u16 load_fp8(const uint8_t *const weight_rows[], int64_t first_input, int j, int v)
 {
-#if LANES > OUTPUT_WAYS
+#if LANES > PARTIAL_SUMS
     /* A vector takes eight weights of each of two outputs, and pairing them is cheapest while they are bytes. */
     uint64_t __attribute__((vector_size(32))) a, b, paired;
     memcpy(&a, weight_rows[j & ~1] + first_input + j % 2 * sizeof a, sizeof a);
@@ -70,39 +69,39 @@ INLINE void fp8_to_f16(const int output_count, const uint8_t *const weight_rows[
     __asm__("" : "+m"(*(char (*)[BAND_OUTPUTS * 128]) dst));
 }
 
-/* Load the weights for vector `j` of the ways from the result of `fp8_to_f16`, from its `input` on. */
-INLINE vec_f32 load_way_f16(vec_u16 weights[BAND_OUTPUTS][32 / LANES], int j, int input)
+/* Load the weights for accumulator `j` from the result of `fp8_to_f16`, starting at its `input`. */
+INLINE vec_f32 load_weights_f16(vec_u16 weights[BAND_OUTPUTS][32 / LANES], int j, int input)
 {
-#if LANES > OUTPUT_WAYS
+#if LANES > PARTIAL_SUMS
     return load_f16((const char *)&weights[2 * j + input / 32][input / 8 % 2] + input / 16 % 2 * sizeof(half_vec_u16));
 #else
-    return load_f16((const char *)weights[j * LANES / OUTPUT_WAYS] + 2 * (input + j * LANES % OUTPUT_WAYS));
+    return load_f16((const char *)weights[j * LANES / PARTIAL_SUMS] + 2 * (input + j * LANES % PARTIAL_SUMS));
 #endif
 }
 
-/* Do the same from rows of bf16. */
-INLINE vec_f32 load_way_bf16(const uint8_t *const weight_rows[], int j, int64_t input)
+/* Load the weights for accumulator `j` from rows of bf16, starting at `input`. */
+INLINE vec_f32 load_weights_bf16(const uint8_t *const weight_rows[], int j, int64_t input)
 {
-#if LANES > OUTPUT_WAYS
+#if LANES > PARTIAL_SUMS
     const half_vec_u16 both = load_two_eights(weight_rows[2 * j] + 2 * input, weight_rows[2 * j + 1] + 2 * input);
     return load_bf16(&both);
 #else
-    return load_bf16(weight_rows[j * LANES / OUTPUT_WAYS] + 2 * (input + j * LANES % OUTPUT_WAYS));
+    return load_bf16(weight_rows[j * LANES / PARTIAL_SUMS] + 2 * (input + j * LANES % PARTIAL_SUMS));
 #endif
 }
 
-/* Load those of the eight inputs at `x` that vector `j` of the ways takes. */
-INLINE vec_f32 load_way_inputs(const float *x, int j)
+/* Load the inputs for accumulator `j`: all eight at `x`, or half of them if a vector has four lanes. */
+INLINE vec_f32 load_inputs(const float *x, int j)
 {
-#if LANES > OUTPUT_WAYS
+#if LANES > PARTIAL_SUMS
     (void)j;
     return load_eight_twice(x);
 #else
-    return load(x + j * LANES % OUTPUT_WAYS);
+    return load(x + j * LANES % PARTIAL_SUMS);
 #endif
 }
 
-/* Return the scale of the square that holds this weight, times 256 to make up for `fp8_to_f16`. */
+/* Return the scale of the square block that holds this weight, times 256, by which `fp8_to_f16` has divided. */
 INLINE vec_f32 load_fp8_scale(const uint64_t scale_block, const row_major_matrix *weight, uint64_t output,
                               uint64_t input)
 {
@@ -120,7 +119,7 @@ INLINE void gemm_row_major(const int ROWS, const int SCALE_BLOCK, const row_majo
 {
     /* This gives enough accumulators to keep the FMA units busy, and no more than there are registers. */
     const int vectors_at_once = ROWS <= 2 ? 4 : 2;
-    const int outputs_at_once = vectors_at_once * LANES / OUTPUT_WAYS;
+    const int outputs_at_once = vectors_at_once * LANES / PARTIAL_SUMS;
     const int weight_bytes = SCALE_BLOCK ? 1 : 2;
     const row_major_matrix *weight = &args->weight;
     const int64_t in_features = args->in_features;
@@ -150,20 +149,20 @@ INLINE void gemm_row_major(const int ROWS, const int SCALE_BLOCK, const row_majo
                                              : broadcast(1.0f);
                 if (SCALE_BLOCK)
                     fp8_to_f16(outputs_at_once, weight_rows, line_start, f16_weights);
-                UNROLLED for (int step = 0; step < CACHE_LINE_BYTES / weight_bytes; step += OUTPUT_WAYS) {
+                UNROLLED for (int step = 0; step < CACHE_LINE_BYTES / weight_bytes; step += PARTIAL_SUMS) {
                     const int64_t i = line_start + step;
                     vec_f32 weights[4];
                     UNROLLED for (int j = 0; j < vectors_at_once; j++)
                         weights[j] =
-                            SCALE_BLOCK ? load_way_f16(f16_weights, j, step) : load_way_bf16(weight_rows, j, i);
+                            SCALE_BLOCK ? load_weights_f16(f16_weights, j, step) : load_weights_bf16(weight_rows, j, i);
                     UNROLLED for (int j = 0; j < vectors_at_once; j++)
                         if (SCALE_BLOCK == BLOCK)
                             weights[j] *= small_block_scales[step / BLOCK];
                     EACH_ROW(r, ROWS) {
                         vec_f32 value;
                         UNROLLED for (int j = 0; j < vectors_at_once; j++) {
-                            if (j == 0 || LANES < OUTPUT_WAYS) {
-                                value = load_way_inputs(x + r * in_features + i, j);
+                            if (j == 0 || LANES < PARTIAL_SUMS) {
+                                value = load_inputs(x + r * in_features + i, j);
                                 PIN_REGISTER(value);
                             }
                             acc[j][r] = fmadd(weights[j], value, acc[j][r]);
@@ -176,14 +175,14 @@ INLINE void gemm_row_major(const int ROWS, const int SCALE_BLOCK, const row_majo
                                       : broadcast(1.0f);
             UNROLLED for (int j = 0; j < vectors_at_once; j++)
                 EACH_ROW(r, ROWS) {
-                    vec_f32 *total = &totals[r][o * OUTPUT_WAYS / LANES + j];
+                    vec_f32 *total = &totals[r][o * PARTIAL_SUMS / LANES + j];
                     *total = fmadd(acc[j][r], scale, *total);
                 }
         }
     }
 }
 
-/* Add up the ways of one output of a band, by halves. */
+/* Add up the eight partial sums of one output of a band. */
 INLINE float sum_of_output(const vec_f32 totals[BAND_VECTORS], int output)
 {
     float __attribute__((vector_size(16))) halves[2];

@@ -30,8 +30,8 @@ typedef vec_f32 output_tile[TILE_ROWS][2];
         ROWS_CASE(8, __VA_ARGS__)                                                                                      \
     }
 
-/* These two round `row_count` up to fewer specialisations, which shortens the compilation at every installation. A tile
- * of quantised activations always has memory for TILE_ROWS rows, and the results of the extra rows are ignored. */
+/* These two macros have fewer specialisations, and round `row_count` up, which shortens the build at installation. A
+ * tile of quantised activations always has memory for TILE_ROWS rows, and the results of the extra rows are ignored. */
 #define DISPATCH_1_OR_FULL(row_count, kernel, ...)                                                                     \
     (row_count) == 1 ? kernel(1, __VA_ARGS__) : kernel(TILE_ROWS, __VA_ARGS__);
 #ifdef PLAIN_VECTORS

@@ -206,9 +206,9 @@ INLINE int has_integer_scales(int64_t layout, int64_t int8_activations)
     return int8_activations && (layout == FORMAT_Q4_K || layout == FORMAT_Q6_K);
 }
 
-/* There, except on NEON, Q6_K stores four groups of 6-bit quants in three words. Each word holds one group in the low 6
- * bits of its bytes. The packer chooses the top 2 bits so that this XOR has the fourth group in its low 6 bits, which
- * saves masking each word. */
+/* In that layout, except on NEON, Q6_K stores four groups of 6-bit quants in three words. Each word holds one group in
+ * the low 6 bits of its bytes. The packer chooses the top 2 bits so that this XOR has the fourth group in its low 6
+ * bits, which saves masking each word. */
 #define LOW_SIX_BITS 0x3f3f3f3f
 #define FOURTH_GROUP(a, b, c) ((((c) >> 2 ^ (b)) >> 2 ^ (a)) >> 2)
 

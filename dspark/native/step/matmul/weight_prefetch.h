@@ -1,7 +1,7 @@
 /* Tunes how the quantised matmul kernels prefetch their weights. With few rows they are bound by memory bandwidth, so
  * the distance and the spacing of the prefetches decide their speed. No result depends on this file.
  *
- * ROWS, LAYOUT and INT8 are the kernel's compile-time constants, as in gemm_quantized.h.
+ * ROWS (tokens), LAYOUT (the weights' format) and INT8 (int8 activations) are the kernel's compile-time constants.
  */
 #ifndef DSPARK_STEP_MATMUL_WEIGHT_PREFETCH_H
 #define DSPARK_STEP_MATMUL_WEIGHT_PREFETCH_H
@@ -12,8 +12,7 @@
 #include "../step.h"
 #include "weight_layout.h"
 
-/* A third value of INT8, besides 0 and 1: the activations are int8, and the weights are in the cache and need no
- * pacing. */
+/* A third value of INT8, besides 0 and 1: int8 activations without `pace_prefetches`, for weights in the cache. */
 #define INT8_CACHED 2
 
 /* Insert NOPs where a kernel has too little work between its prefetches. AMD's Zen 3 reads memory a sixth faster with
@@ -54,8 +53,8 @@ INLINE int block_cache_lines(const int LAYOUT)
 /* Prefetch the first lines of a later page into the L2 cache, which starts the hardware prefetcher there. Otherwise it
  * would begin anew at every page, while the kernel waits. A core of a Skylake Xeon reads 6 % faster with this.
  *
- * The lines advance at an eighth of the kernel's speed, so they cover 512 bytes of each page. A full tile is
- * compute-bound, and does without. So do the kernels for AVX2, because Zen 3 prefers fewer prefetches. */
+ * The prefetches advance at an eighth of the kernel's speed, so they cover 512 bytes of each page. They are skipped
+ * with TILE_ROWS rows, which are compute-bound, and with AVX2, because Zen 3 is faster with fewer prefetches. */
 INLINE void prefetch_later_page(const int ROWS, const int LAYOUT, const char *block, int line)
 {
 #if defined(STEP_X86) && LANES == 16
@@ -68,7 +67,8 @@ INLINE void prefetch_later_page(const int ROWS, const int LAYOUT, const char *bl
     (void)ROWS, (void)LAYOUT, (void)block, (void)line;
 }
 
-/* Issue one group's part of the prefetches for a later block. Spreading them evenly is a percent faster than bursts. */
+/* Issue the prefetches for one `group` of inputs in a block. Spreading them over the block is 1 % faster than
+ * bursts. */
 INLINE void prefetch_for_group(const int ROWS, const int LAYOUT, const int INT8, const char *block, int group)
 {
     const int groups = BLOCK / group_size(INT8);

@@ -1,8 +1,7 @@
-/* Tensor parallelism by all-gather, which gives exactly the bits of a single rank. all_reduce.h is the mode with less
- * traffic.
+/* Tensor parallelism by all-gather, which is bit-identical to a single rank. all_reduce.h has less traffic.
  *
  * Each rank holds some output features of every matrix, so no sum is split between ranks. After a stage, the ranks
- * all-gather their shards of its output, which the next matmul needs whole. Without such ranks, the `run_*` functions
+ * all-gather their shards of its output, which the next matmul needs whole. Outside this mode, the `run_*` functions
  * here simply run their stage.
  *
  * Functions that return an int return 0 if the connection to the other ranks is lost, and otherwise 1.

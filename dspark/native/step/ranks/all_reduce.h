@@ -9,11 +9,11 @@
  *   | scale: bf16 | 32 quants: int8 or int16 |
  *
  * With 8 bits, a rank adds each rounding error to the same row's next sum (error feedback). The residual stream is then
- * off by only the last rounding, instead of those of all layers. Nothing passes from one row to another.
+ * off by only the last rounding, instead of those of all layers. Rows do not affect each other.
  *
  * Functions that return an int return 0 if the connection to the other ranks is lost, and otherwise 1.
  *
- * A *row* is one token of the batch. A *quant* is the integer that stands for a quantised value.
+ * A *row* is one token of the batch, and a *quant* a quantised integer. A *stage* is a step that all threads run.
  */
 #ifndef DSPARK_STEP_RANKS_ALL_REDUCE_H
 #define DSPARK_STEP_RANKS_ALL_REDUCE_H
@@ -53,8 +53,7 @@ INLINE float read_scale(const char *block)
     return scale;
 }
 
-/* Store a scale as bf16, rounded up so that no quant overflows. A NaN stays NaN, or a broken pass would go
- * unnoticed. */
+/* Store a scale as bf16, rounded up so that no quant overflows. A NaN stays NaN, so that the error is noticed. */
 INLINE void write_scale(char *block, float scale)
 {
     uint32_t bits;
@@ -134,7 +133,8 @@ static void quantize_partial_sum(const thread_context *ctx, int sum_index, int64
                  quantized_sum_at(ctx, ctx->pass->group->rank, sum_index, row));
 }
 
-/* Stage: quantise the embeddings, and zero the residual stream, to which their sum will be added. */
+/* Stage: quantise the embeddings, and zero the residual stream, to which their sum will be
+ * added. */
 static void quantize_embeddings(const thread_context *ctx)
 {
     EACH_PASS_ROW(ctx, row) {
@@ -210,8 +210,7 @@ static void project_attention_slice(const thread_context *ctx)
     matmul(ctx, out, &slice, ctx->pass->rows, /*addend=*/NULL, /*scale=*/1, ctx->sublayer_output);
 }
 
-/* Begin an all-reduce. If no computation overlaps it, nothing is posted, and `receive_sums` sends and receives at
- * once. */
+/* Quantise the sums, and start sending them if computation overlaps that. Otherwise `receive_sums` sends them. */
 static int send_sums(thread_context *ctx, stage_fn *quantize_stage, all_reduce_spec spec)
 {
     const rank_group *group = ctx->pass->group;

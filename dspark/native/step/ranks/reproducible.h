@@ -3,8 +3,8 @@
  * Under tensor parallelism, each rank holds a shard of every expert and runs the router itself. All ranks must select
  * the same experts, even if two scores differ only in their last bit, so no order of summation depends on LANES.
  *
- * Unlike their counterparts in a single rank's pass, these functions fuse no multiplication with an addition. Using
- * those instead would change the texts of ranks, and would need a new version of the arithmetic.
+ * These functions use no fused multiply-add, unlike their counterparts in a single rank's pass. Switching to those
+ * counterparts would change the output under tensor parallelism, and would need a new `arithmetic.VERSION`.
  */
 #ifndef DSPARK_STEP_RANKS_REPRODUCIBLE_H
 #define DSPARK_STEP_RANKS_REPRODUCIBLE_H
@@ -60,8 +60,7 @@ static void norm_for_router(const thread_context *ctx)
     }
 }
 
-/* Multiply one panel of an fp32 router with ROWS rows. Each lane belongs to one expert, and sums its inputs in
- * order. */
+/* Compute PANEL_COLUMNS router logits of ROWS rows. Each lane belongs to one expert, and sums its inputs in order. */
 INLINE void router_tile(const int ROWS, const thread_context *ctx, const matrix *router, int64_t column, int64_t row)
 {
     const int64_t in_features = router->in_features;

@@ -1,9 +1,9 @@
 /* All-reduce and all-gather between the tensor-parallel processes of one host, through shared memory.
  * dspark/parallel/shared_memory.py maps the memory and calls these functions.
  *
- * Each rank writes only its own mailbox, and reads those of all ranks. A mailbox is double-buffered: a rank that begins
- * exchange n + 2 has seen every rank's post n + 1, so nobody still reads buffer n. All ranks add in rank order, and so
- * get the same bits.
+ * Each rank writes only its own mailbox, and reads those of all ranks. To *post* is to fill a buffer of the mailbox and
+ * raise its counter. There are two buffers: a rank that begins post n + 2 has seen every rank's post n + 1, so nobody
+ * still reads post n. All ranks add in rank order, and so get bit-identical sums.
  */
 #define _GNU_SOURCE
 #include <limits.h>
@@ -23,8 +23,8 @@
 #define BUFFER_BYTES (128 << 10)
 /* A sleeping rank wakes this often to check whether its group has ended. */
 #define SLEEP_NS 20000000
-/* The most time that one turn of a wait counts, which is many times the longest sleep. */
-#define MAX_TURN_NS 1000000000
+/* One iteration of a wait counts at most this much towards the timeout. It is many times the longest sleep. */
+#define MAX_ITERATION_NS 1000000000
 /* A rank tries to move to a free core at most this often, because each move takes several system calls. */
 #define MIGRATION_INTERVAL_NS 2000000
 
@@ -100,7 +100,7 @@ static int wait_for_post(exchange *group, int64_t rank, uint32_t post_count)
 {
     mailbox *box = group->boxes + rank;
     const int core = current_core();
-    /* Of two ranks on one core, only the higher moves, or both could land on the same free core. */
+    /* Of two ranks on one core, only the higher rank moves. Otherwise both could move to the same free core. */
     if (rank < group->rank && box->core == core)
         migrate_to_free_core(group);
     const int64_t start_ns = now_ns();
@@ -108,10 +108,10 @@ static int wait_for_post(exchange *group, int64_t rank, uint32_t post_count)
     const int64_t spin_ns = core >= 0 && box->core == current_core() ? 0 : SPIN_NS;
     int64_t waited_ns = 0;
     for (int64_t previous_ns = start_ns; box->posted == post_count;) {
-        /* A long turn means that this process was itself stopped, as by Ctrl-Z. That is not the other rank's delay. */
-        const int64_t turn_ns = now_ns() - previous_ns;
-        previous_ns += turn_ns;
-        waited_ns += turn_ns < MAX_TURN_NS ? turn_ns : MAX_TURN_NS;
+        /* After a long iteration, this process was itself stopped, as by Ctrl-Z. That is not the other rank's delay. */
+        const int64_t iteration_ns = now_ns() - previous_ns;
+        previous_ns += iteration_ns;
+        waited_ns += iteration_ns < MAX_ITERATION_NS ? iteration_ns : MAX_ITERATION_NS;
         if (waited_ns < spin_ns) {
             CPU_RELAX();
             continue;

@@ -59,7 +59,7 @@ INLINE vec_i32 dot_i16(vec_i32 acc, vec_i32 w, vec_i32 x)
 INLINE vec_i32 dot_i8(vec_i32 acc, vec_i32 w, vec_i32 x) { return vdotq_s32(acc, (int8x16_t)w, (int8x16_t)x); }
 INLINE vec_i32 widen_dot_i8(vec_i32 acc) { return acc; }
 
-/* The next three are in assembly, so that they keep their order. With intrinsics, GCC also copies the accumulators. */
+/* The dot products below are in assembly, which keeps their order. With intrinsics, GCC also copies accumulators. */
 
 /* Like `dot_i8`, with the four bytes in one lane of `x` for all lanes of `w`. That saves a broadcast. */
 #define SDOT_CASE(LANE)                                                                                                \
@@ -85,7 +85,7 @@ INLINE vec_i32 mmla_i8(vec_i32 acc, vec_i32 w, vec_i32 x)
     return acc;
 }
 
-/* Do the same with unsigned bytes in `x`. */
+/* Like `mmla_i8`, with unsigned bytes in `x`. */
 INLINE vec_i32 mmla_u8(vec_i32 acc, vec_i32 w, vec_i32 x)
 {
     __asm__ volatile("usmmla %0.4s, %1.16b, %2.16b" : "+w"(acc) : "w"(x), "w"(w));
@@ -93,8 +93,8 @@ INLINE vec_i32 mmla_u8(vec_i32 acc, vec_i32 w, vec_i32 x)
 }
 #endif
 
-/* Reorder the sums of two SMMLA, which are columns 0 and 1 of two rows in `acc_low`, and columns 2 and 3 in `acc_high`.
- * Then `acc_low` holds the first row, and `acc_high` the second. */
+/* Separate the two rows in the results of two SMMLA instructions. Before, `acc_low` has columns 0 and 1 of both rows,
+ * and `acc_high` columns 2 and 3. Afterwards, `acc_low` holds the first row, and `acc_high` the second. */
 INLINE void unzip_mmla_sums(vec_i32 *acc_low, vec_i32 *acc_high)
 {
     const int64x2_t a = (int64x2_t)*acc_low;

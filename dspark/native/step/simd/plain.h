@@ -55,8 +55,8 @@ INLINE vec_f32 fmadd(vec_f32 a, vec_f32 b, vec_f32 c)
     return c;
 }
 #else
-/* Without the instruction, a fused multiply-add is computed in doubles, where the product of two floats is exact. The
- * C library's fmaf would be many times slower, and is wrong in some. */
+/* Without the instruction, a fused multiply-add is computed in doubles, where the product of two floats is exact. The C
+ * library's fmaf would be many times slower, and some libraries round it wrongly. */
 
 /* Return a * b + c, rounded only once. An inexact sum is first moved to its neighbour with an odd mantissa, which is
  * never halfway between two floats (Boldo and Melquiond, "Emulation of FMA and correctly rounded sums", 2008). */
@@ -83,8 +83,8 @@ static __attribute__((noinline, unused)) vec_f32 fmadd_by_lanes(vec_f32 a, vec_f
 }
 
 #ifdef __SSE2__
-/* Rounding to a double and then to a float can only go wrong if the double is halfway between two floats, and then its
- * lowest 28 bits are zero. This is not inlined, because the kernels call it in thousands of places. */
+/* Compute in doubles, and round to floats. Rounding twice is wrong only for a double halfway between two floats, whose
+ * lowest 28 bits are zero, so those take the slow path. This is not inlined, because it has thousands of callers. */
 static __attribute__((noinline, unused)) vec_f32 fmadd(vec_f32 a, vec_f32 b, vec_f32 c)
 {
     const __m128d low = _mm_cvtps_pd(a) * _mm_cvtps_pd(b) + _mm_cvtps_pd(c);
@@ -139,8 +139,8 @@ INLINE void store_f16(void *dst, vec_f32 v)
     const vec_i32 magnitude = (vec_i32)v ^ sign;
     const vec_i32 is_inf_or_nan = magnitude >= 0x7f800000;
     const vec_i32 is_nan = magnitude > 0x7f800000;
-    /* Adding 1.5 * 2^23 times the result's ulp rounds to nearest, with ties to even. Magnitudes from 2^16 on become
-     * infinite with any ulp, so their exponent is ignored. */
+    /* Adding 1.5 * 2^23 times the result's ulp rounds to nearest, with ties to even. Magnitudes from 2^16 (exponent
+     * field 143) on become infinite with any ulp. Those below 2^-14 (field 113) become subnormal, with a fixed ulp. */
     vec_i32 exponent = magnitude & 0x7f800000 & (magnitude < (143 << 23));
     const vec_i32 is_subnormal = exponent < (113 << 23);
     exponent = (exponent & ~is_subnormal) | ((113 << 23) & is_subnormal);

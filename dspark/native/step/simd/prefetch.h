@@ -23,7 +23,7 @@ INLINE void prefetch_for_write(const void *dst, int64_t count, int64_t stride_by
 }
 
 /* A cursor that prefetches the next matmul's weights into the L2 cache during compute-bound work, such as norms and
- * attention. It fetches only every third burst, so that the matmul itself still keeps the memory bus busy. */
+ * attention. It fetches a *burst* of 256 out of every 768 bytes, so that the matmul still keeps the memory bus busy. */
 typedef struct {
     const char *next, *end;
 } weight_prefetcher;

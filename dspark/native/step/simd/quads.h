@@ -25,11 +25,11 @@
 #define LANES_IN_QUAD(quad, i, j, k, l) LANE_IN(quad, i), LANE_IN(quad, j), LANE_IN(quad, k), LANE_IN(quad, l)
 #define LANE_IN(quad, i) ((i) / 4 * LANES + 4 * (quad) + (i) % 4)
 
-/* Swap the lanes 0 and 1 and the lanes 2 and 3 of each quad, or its two halves. */
+/* Reorder each quad from {0, 1, 2, 3} to {1, 0, 3, 2}, or to {2, 3, 0, 1}. */
 #define SWAP_NEIGHBOURS(v) SHUFFLE_IN_QUADS(v, v, 1, 0, 3, 2)
 #define SWAP_QUAD_HALVES(v) SHUFFLE_IN_QUADS(v, v, 2, 3, 0, 1)
 
-/* Return the even or the ODD quads of `a`, followed by those of `b`. */
+/* Return the even quads of `a`, followed by those of `b`. If ODD is 1, take the odd quads instead. */
 #define ALTERNATE_QUADS(a, b, ODD) SHUFFLE(vec_i32, a, b, EACH_QUAD(ALTERNATE_QUAD, ODD))
 #define ALTERNATE_QUAD(quad, ODD) WHOLE_QUAD(8 * (quad) + 4 * (ODD))
 #define WHOLE_QUAD(lane) (lane), (lane) + 1, (lane) + 2, (lane) + 3
@@ -63,7 +63,7 @@ INLINE vec_i32 max_in_quads(vec_i32 v)
 }
 
 #ifdef PLAIN_VECTORS
-/* simd.h documents these two. */
+/* The plain backend's narrowing conversions: floats to int16, and int16 to int8. The result is `a`, and then `b`. */
 INLINE vec_i32 round_to_i16(vec_f32 a, vec_f32 b)
 {
     /* Adding 1.5 * 2^23 leaves the nearest integer in the low bits. */

@@ -17,9 +17,9 @@
  *   widen_dot_i8(acc)           Turn the accumulator of a series of `dot_i8` into one int32 per lane.
  *   lookup_bytes(table, index)  Look each byte up in a table of 16, like PSHUFB. The index 128 gives 0.
  *   round_to_i16(a, b)          Round to int16. Each quad (see quads.h) gets its four lanes of `a`, and then of `b`.
- *   narrow_to_i8(a, b)          Do the same from int16 to int8. In both, the values must fit.
+ *   narrow_to_i8(a, b)          Narrow int16 to int8 in the same order. Both require values that fit the result.
  *   PIN_REGISTER(v)             Force `v` into a register here. Otherwise the compiler reorders the loop and spills.
- *   PIN_INT_ACCUMULATOR(v)      Do the same for an integer accumulator.
+ *   PIN_INT_ACCUMULATOR(v)      The form of PIN_REGISTER for an integer accumulator.
  *
  * The backends for VNNI and NEON add a few operations of their own.
  *
@@ -30,8 +30,8 @@
  *                        A sum may wrap around on the way, but each pair of products and the result must fit.
  *   DOT_INSTRUCTION      This is its `enum dot_instruction`, which selects the variant of the weights' layouts.
  *
- * The build sets -ffp-contract=off, so `fmadd` is the only fused operation. If the compiler could choose, a row's bits
- * would depend on how many rows its kernel was specialised for.
+ * The build sets -ffp-contract=off, so `fmadd` is the only fused operation. If the compiler could choose, a row's
+ * result would depend on how many rows its kernel was specialised for.
  */
 #ifndef DSPARK_STEP_SIMD_SIMD_H
 #define DSPARK_STEP_SIMD_SIMD_H
@@ -48,7 +48,7 @@
 #endif
 
 #ifndef NEON_VECTORS
-/* Add the dot products of `x` with both vectors of a panel to `acc`, by `dot_i8` or else by `dot_i16`.
+/* Add the dot products of `x` with both vectors of weights `w` to `acc`: with `dot_i8` if INT8, else `dot_i16`.
  *
  * In AVX2, both multiplications come before both additions, which is up to 3 % faster on Zen 3. */
 INLINE void dot_both_vectors(const int INT8, vec_i32 acc[2], const vec_i32 w[2], vec_i32 x)

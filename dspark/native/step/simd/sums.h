@@ -6,7 +6,7 @@
  *
  *   ((s0 + s4) + (s2 + s6)) + ((s1 + s5) + (s3 + s7))
  *
- * This is what vectors of eight lanes do by nature. With four lanes, two vectors hold the eight sums. With sixteen, the
+ * That is the natural order for AVX2's eight lanes. With four lanes, two vectors hold the eight sums. With sixteen, the
  * first eight lanes hold them, and the others are ignored.
  */
 #ifndef DSPARK_STEP_SIMD_SUMS_H

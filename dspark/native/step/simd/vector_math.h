@@ -52,7 +52,7 @@ INLINE void exp_in_place(const int count, vec_f32 *x)
         x[i] = times_power_of_two(fmadd(polynomial[i] * x[i], x[i], x[i] + 1.0f), shifted[i]);
 }
 
-/* Compute the same with half the instructions and a relative error of 1e-4, for results that will be quantised. */
+/* Like `exp_in_place`, with half the instructions and a relative error of 1e-4, for results that are quantised. */
 INLINE void fast_exp_in_place(const int count, vec_f32 *x)
 {
     vec_f32 shifted[BLOCK / LANES], polynomial[BLOCK / LANES];

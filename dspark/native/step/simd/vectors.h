@@ -13,8 +13,7 @@
 #define SIMD_BACKEND "plain.h"
 #endif
 
-/* The number of output features in a panel of weights. It is two vectors, so each broadcast activation is used
- * twice. */
+/* A *panel* is the output features that a matmul computes at once. It is two vectors wide, to reuse each input. */
 #define PANEL_COLUMNS (2 * LANES)
 
 /* UNROLLED fully unrolls the loop that follows it. */

@@ -1,7 +1,7 @@
 /* The normalised fast Walsh-Hadamard transform, H[i, j] = (-1)^popcount(i & j) / sqrt(n). It is its own inverse.
  *
  * Each step replaces all pairs (a, b) at one distance by (a + b, a - b). The distances ascend with any vector width, so
- * all instruction sets give the same bits.
+ * all instruction sets give bit-identical results.
  */
 #ifndef DSPARK_STEP_SIMD_WALSH_HADAMARD_H
 #define DSPARK_STEP_SIMD_WALSH_HADAMARD_H
@@ -11,7 +11,7 @@
 #include "../common.h"
 #include "simd.h"
 
-/* Do the step for a distance below LANES. The compiler turns the loop into a constant. */
+/* Do one step within a vector, for a distance below LANES. The compiler computes `signs` at compile time. */
 INLINE vec_f32 butterfly_lanes(vec_f32 x, const int DISTANCE)
 {
     vec_f32 signs = {0};

@@ -59,7 +59,7 @@ INLINE void store_i8(void *dst, vec_i32 v) { _mm_storel_epi64(dst, _mm_packs_epi
 #endif
 
 #define PIN_REGISTER(v) __asm__ volatile("" : "+v"(v))
-/* This only reads `v`, because after PIN_REGISTER, GCC would copy each int16 accumulator to another register. */
+/* Here the assembly only reads `v`. After PIN_REGISTER, GCC would copy each int16 accumulator to a new register. */
 #define PIN_INT_ACCUMULATOR(v) __asm__ volatile("" : : "v"(v))
 
 INLINE vec_f32 fmadd(vec_f32 a, vec_f32 b, vec_f32 c) { return X86(fmadd_ps)(a, b, c); }
@@ -99,8 +99,7 @@ INLINE void store_f16(void *dst, vec_f32 v)
 #define DOT_INSTRUCTION DOT_VPDPBUSD
 INLINE vec_i32 dot_i16(vec_i32 acc, vec_i32 w, vec_i32 x)
 {
-    /* A recent clang would split the intrinsic into VPMADDWD and VPADDD, which takes Intel's cores half as long
-     * again. */
+    /* A recent clang would split the intrinsic into VPMADDWD and VPADDD, which takes 50 % longer on Intel cores. */
 #if defined(__clang__) && !defined(EMULATES_VNNI) && LANES == 16
     __asm__("vpdpwssd %2, %1, %0" : "+v"(acc) : "v"(w), "v"(x));
 #elif defined(__clang__) && !defined(EMULATES_VNNI)

@@ -3,7 +3,8 @@
  * A *stage* is one parallel step of the pass, with a barrier after it (see run_stage.h). The thread that drives the
  * pass owns one `thread_context`, and sets the next stage's parameters in it. Each thread then runs the stage on a
  * read-only copy with its own index and scratch buffers, much like ggml's ggml_compute_params. Stages pass their
- * results to each other in the shared buffers, which scratch.h allocates.
+ * results to each other in the shared buffers, which scratch.h allocates. A *row* is one token of the batch, and a
+ * *tile* is up to TILE_ROWS rows that are multiplied at once.
  */
 #ifndef DSPARK_STEP_STAGES_CONTEXT_H
 #define DSPARK_STEP_STAGES_CONTEXT_H
@@ -15,15 +16,15 @@
 #include "../step.h"
 #include "../threads/work_stealing.h"
 
-/* A matmul works on about this many bytes of activations at a time, so that they stay in the L2 cache. */
+/* A matmul takes its rows in *chunks* of about this many bytes of activations, so that they stay in the L2 cache. */
 #define CHUNK_BYTES (192 << 10)
-/* A task keeps the products of at most this many tiles. See `chunk_tasks`. */
+/* The most tiles in a chunk, which sizes a thread's buffers for their products. See `chunk_tasks`. */
 #define MAX_CHUNK_TILES 16
-/* Gated DeltaNet applies this many rows to one panel of its state, while that panel is in the L1 cache. */
+/* Gated DeltaNet applies this many rows to one part of its recurrent state, while that part is in the L1 cache. */
 #define DELTA_ROWS 8
 /* Up to this many rows, attention also parallelises over KV splits. More rows have enough queries for all threads. */
 #define MAX_DECODE_ROWS 16
-/* The indexer scores the KV blocks for this many rows at a time, which bounds the memory of the scores. */
+/* Sparse attention's indexer scores the KV blocks for this many rows at a time, which bounds the scores' memory. */
 #define INDEXER_BATCH_ROWS 32
 
 /* Where a row's token belongs in the KV cache. */
@@ -69,12 +70,12 @@ typedef struct {
 
 /* The KV blocks that each row attends to in the current block-sparse layer. See layers/indexer.h. */
 typedef struct {
-    int needs_queries; /* whether any row has more blocks than it may attend to */
+    int needs_queries; /* whether any row exceeds `selected_blocks`, so that blocks must be scored */
     float *queries;    /* [rows, indexer heads, indexer head_dim] */
     range rows;        /* the rows whose blocks are being scored */
     float *scores;     /* [those rows, score_stride] */
     int64_t score_stride;
-    int32_t *blocks; /* [rows, selected_blocks], ascending; written only for rows that drop blocks */
+    int32_t *blocks; /* [rows, selected_blocks], ascending; written only for rows that exceed that number */
 } block_selection;
 
 typedef struct thread_context thread_context;
@@ -84,7 +85,7 @@ typedef void stage_fn(const thread_context *);
 typedef struct {
     const float *weight; /* the RMSNorm weight, or NULL to quantise the rows without a norm */
     int64_t row_count;
-    const matrix *consumers[5]; /* the matrices that will read the result, all rotated alike, and then NULL */
+    const matrix *consumers[5]; /* the matrices that read the result (with the same Hadamard rotation), then NULL */
     const int32_t *row_indices; /* the rows to take, or NULL for the first `row_count` */
     float *float_output;        /* where to write the normed rows in fp32 too, or NULL */
 } norm_request;
@@ -104,12 +105,12 @@ struct thread_context {
     work_queues queues;
     int64_t layer_index;
     int64_t tap_index; /* the next entry of `pass->tap_layers` to write */
-    /* This says which tensor the ranks compute in shards and all-gather next. */
+    /* The tensor that the tensor-parallel ranks compute in shards and all-gather next. */
     enum { SHARDED_HEADS, SHARDED_FFN, SHARDED_RESIDUAL } sharded_tensor;
     int64_t shard_floats; /* the stride from one rank's shard to the next in `shards` */
     all_reduce_spec all_reduce;
     int64_t slice_start; /* the row of the whole pass at which `residual` begins; see `run_slices` */
-    int overlaps;        /* whether other slices are computed while this one's sums are in transit */
+    int overlaps;        /* whether further slices of rows are computed during this slice's all-reduce */
     norm_request norm;
     const stream_mixer *mixer;
     const block_convolution *convolution;
@@ -155,7 +156,7 @@ struct thread_context {
     /* Each thread has its own copy of these buffers. */
     activations local_normed;         /* the replacement of `normed` for up to one tile of rows */
     activations gathered;             /* the rows of one expert batch, or one chunk of a mixer's input */
-    super_block_scales *super_scales; /* See `with_super_scales`. */
+    super_block_scales *super_scales; /* Q4_K's activation scales; see `with_super_scales` */
     float *row_buffer;                /* one temporary row, as wide as the widest embedding */
     output_tile *head_products;       /* [panels of a head, tiles of a chunk]: see `qkv_projection` */
     float *attention_scores;          /* [queries of a batch, padded_stride(KV_SPLIT)] */

@@ -2,14 +2,13 @@
  *
  * Each row w of such a matrix is stored as H(s * w), where s holds signs and H is the Walsh-Hadamard transform of
  * consecutive blocks. Both are orthogonal, so the product with H(s * x) equals w . x. Only matmul inputs are rotated,
- * just before they are quantised. The residual stream, the taps and the caches are not.
+ * just before they are quantised. The residual stream, the exported hidden states and the caches are not.
  *
- * A norm has a whole row on one thread, and rotates it at once (see input_norm.h). But several threads write each block
- * of attention's output and of the FFN's activations. They leave their results in fp32, and one more stage rotates and
- * quantises those.
+ * RMSNorm computes a whole row on one thread, which then rotates it too (see input_norm.h). But several threads write
+ * each block of attention's output and of the FFN's activations. They leave their results in fp32, and a further stage
+ * rotates and quantises them.
  *
- * A *stage* is a parallel step that all threads run, with a barrier after it. A *tap* is a hidden state that is
- * exported for a drafter.
+ * A *stage* is a parallel step that all threads run, with a barrier after it.
  */
 #ifndef DSPARK_STEP_STAGES_HADAMARD_ROTATION_H
 #define DSPARK_STEP_STAGES_HADAMARD_ROTATION_H
@@ -68,7 +67,7 @@ static void rotate_and_quantize(const thread_context *ctx, const activations *bu
     const int64_t width = consumer->in_features;
     const int64_t task_width = max_i64(consumer->hadamard_block_size, SUPER_BLOCK);
     activations quantized = INPUTS_FOR(buffer, consumer);
-    quantized.values = NULL; /* or `quantize_row` would copy them onto themselves */
+    quantized.values = NULL; /* Otherwise `quantize_row` would copy the fp32 values onto themselves. */
     task_iterator tasks = MATMUL_TASKS(width, task_width, ctx->pass->rows, width);
     EACH_TILE(ctx, tasks, first_input, first_row, row_count) {
         const range inputs = {first_input, min_i64(first_input + task_width, width)};
@@ -95,7 +94,7 @@ static void rotate_ffn_intermediate(const thread_context *ctx)
 /* Rotating and quantising one value takes about as long as reading this many bytes of weights. */
 #define ROTATION_COST_BYTES 16
 
-/* Run one of those two stages, if the matrix that reads its result is rotated. */
+/* Run `rotate_attention_output` or `rotate_ffn_intermediate` as `stage`, but only if `consumer` is rotated. */
 static void run_rotation_stage(thread_context *ctx, stage_fn *stage, const matrix *consumer)
 {
     if (!is_rotated(consumer))

@@ -1,8 +1,8 @@
 /* Applies RMSNorm to a sublayer's input and quantises it for the matmul that follows.
  *
- * The driving thread describes the norm with `prepare_normed_input`, and the matmul's stage gets the result from
- * `normed_input`. Many rows are normed in parallel, in a stage of their own. Up to one tile, as in decoding, every
- * thread norms all rows for itself, which is faster than another barrier.
+ * The thread that drives the pass requests the norm with `prepare_normed_input`, and the matmul's stage gets the result
+ * from `normed_input`. A large batch is normalised in parallel, in a separate stage. With at most one tile of rows, as
+ * in decoding, each thread normalises a private copy of all rows, which is faster than another barrier.
  *
  * A *stage* is a parallel step that all threads run, with a barrier after it. A *tile* is up to TILE_ROWS rows (tokens)
  * that are multiplied at once.
@@ -23,7 +23,7 @@
 #include "run_stage.h"
 #include "tasks.h"
 
-/* Norm and quantise some rows into `out`, as `ctx->norm` asks. `float_output` may be NULL, and is never rotated. */
+/* Normalise and quantise `rows` into `out`. Unless it is NULL, `float_output` gets them in fp32, before rotation. */
 static void norm_rows(const thread_context *ctx, range rows, float *float_output, const activations *out)
 {
     const int64_t width = ctx->net->hidden_size;
@@ -48,8 +48,7 @@ static void norm_all_rows(const thread_context *ctx)
         norm_rows(ctx, (range){row, min_i64(row + TILE_ROWS, ctx->norm.row_count)}, ctx->norm.float_output, &out);
 }
 
-/* Return the normed input of the current stage. If this thread computes it now, it prefetches `first_weights`
- * meanwhile. */
+/* Return the current stage's normed input. A small batch is normalised here, while `first_weights` are prefetched. */
 static activations normed_input(const thread_context *ctx, const char *first_weights)
 {
     if (ctx->norm.row_count > TILE_ROWS)

@@ -38,8 +38,9 @@ INLINE void prefetch_next_matmul(const thread_context *ctx, const matrix *next, 
 
 /* Return a view of `x` for multiplying the rows [row, end_row) with `weight`.
  *
- * Q4_K needs `super_block_scales`, which are missing if several threads wrote parts of each row. Each
- * thread then computes them for itself, which is faster than another stage. They stay valid until its next call. */
+ * Q4_K's kernel needs the activations' `super_block_scales`, which `x` lacks if several threads wrote parts of each
+ * row. Each thread then computes a private copy, which is faster than another stage, and is valid until its next
+ * call. */
 static activations with_super_scales(const thread_context *ctx, const activations *x, const matrix *weight, int64_t row,
                                      int64_t end_row)
 {
@@ -52,10 +53,10 @@ static activations with_super_scales(const thread_context *ctx, const activation
     return out;
 }
 
-/* Replace MATMUL_TASKS in a stage that calls `matmul_tiles`, for matrices in the format of `weight`.
+/* Divide a matmul into tasks, like MATMUL_TASKS, for a stage that calls `matmul_tiles` with weights like `weight`.
  *
- * The kernel of gemm_strips.h prefetches its activations, so its chunks need not fit in the L2 cache. They are as large
- * as may be, and of even sizes, because each reads all weights again. */
+ * A task is `task_width` columns of one *chunk* of rows. The prefill kernel (gemm_strips.h) prefetches its activations,
+ * so its chunks need not fit in the L2 cache. They are few and equally large, because each reads all weights again. */
 INLINE task_iterator chunk_tasks(const matrix *weight, int64_t columns, int64_t task_width, int64_t total_rows,
                                  int64_t in_features)
 {

@@ -29,7 +29,7 @@ typedef struct {
 } openmp_job;
 
 /* Claim thread indices until none is left. OpenMP passes no index, and may start fewer threads than were requested. */
-static void run_openmp_shares(void *context)
+static void run_unclaimed_indices(void *context)
 {
     openmp_job *job = context;
     for (int thread_index; (thread_index = atomic_fetch_add(&job->next_index, 1)) < job->thread_count;)
@@ -39,7 +39,7 @@ static void run_openmp_shares(void *context)
 static void dispatch_on_openmp(const openmp_threads *openmp, void (*work)(void *, int, int), void *context,
                                int thread_count)
 {
-    dspark_openmp_run(openmp, run_openmp_shares, &(openmp_job){work, context, thread_count, 0});
+    dspark_openmp_run(openmp, run_unclaimed_indices, &(openmp_job){work, context, thread_count, 0});
 }
 
 /* Run the current stage on a private copy of the context, which gets this thread's index and scratch buffers. */
@@ -48,11 +48,11 @@ static void run_stage_on_thread(void *shared_context, int thread_index, int thre
     thread_context ctx = *(const thread_context *)shared_context;
     ctx.thread_index = thread_index;
     ctx.thread_count = thread_count;
-    /* Only the benchmark of load balancing sets `work_ns`. */
+    /* Only the benchmark of load balancing sets `work_ns`. It runs the last thread at half speed (see `throttle`). */
     const int64_t start_ns = ctx.pass->work_ns ? now_ns() : 0;
     int64_t throttled_since_ns = start_ns;
     ctx.throttled_since_ns = start_ns && thread_index == ctx.max_threads - 1 ? &throttled_since_ns : NULL;
-    /* Fetch the cache line of the work queue that this thread will use in the next stage. */
+    /* Prefetch the work queue that this thread will use in the next stage. Each stage has the next epoch. */
     prefetch_for_write(queue_word(&ctx.queues, thread_index, ctx.queues.epoch + 1), /*count=*/1, /*stride_bytes=*/0);
     alloc_thread_scratch(&ctx, ctx.thread_scratch + (size_t)thread_index * ctx.thread_scratch_bytes);
     ctx.stage(&ctx);
@@ -83,15 +83,14 @@ INLINE int threads_for_matmul(const thread_context *ctx, const matrix *weight)
     return threads_for_matmul_rows(ctx->max_threads, weight, ctx->pass->rows);
 }
 
-/* Return the thread count for a stage that works on the residual stream row by row. Each value counts as 16
- * bytes of work. */
+/* Return the thread count for a row-wise stage. One value of a row takes as long as reading 16 bytes of weights. */
 INLINE int threads_for_rows(const thread_context *ctx)
 {
     return (int)min_i64(ctx->pass->rows,
                         threads_for_bytes(ctx->max_threads, 16 * ctx->pass->rows * ctx->net->hidden_size));
 }
 
-/* Run a stage with little work per row. Up to one tile of rows, the calling thread alone is faster than the pool. */
+/* Run a stage with little work per row. Up to TILE_ROWS rows, the calling thread alone is faster than the pool. */
 static void run_row_stage(thread_context *ctx, stage_fn *stage)
 {
     run_stage(ctx, stage, ctx->pass->rows > TILE_ROWS ? threads_for_rows(ctx) : 1);

@@ -27,8 +27,9 @@ static size_t alloc_thread_scratch(thread_context *ctx, void *base)
     if (ctx->net->expert_count || ctx->net->stream_count)
         ctx->gathered =
             alloc_activations_with_super_scales(&scratch, chunk_rows(ctx->net->hidden_size), ctx->net->hidden_size);
-    /* This size is an upper bound for a chunk or an expert batch of any matrix. The 3 is the bytes per activation
-     * that `chunk_rows` allows, and the second term covers chunks and batches with more rows than that gives. */
+    /* `chunk_inputs` bounds the activations that any matmul reads at a time. The first term is a chunk of CHUNK_BYTES
+     * at three bytes per activation (see `chunk_rows`), and the second covers chunks and expert batches with more
+     * rows. */
     const int64_t max_rows = max_i64(chunk_rows(ctx->net->hidden_size), MAX_CHUNK_TILES * TILE_ROWS);
     const int64_t chunk_inputs = CHUNK_BYTES / 3 + max_rows * ctx->max_in_features;
     ctx->super_scales = ALLOC_ARRAY(&scratch, chunk_inputs / (TILE_ROWS * SUPER_BLOCK), super_block_scales);
@@ -47,7 +48,7 @@ static size_t alloc_thread_scratch(thread_context *ctx, void *base)
     return scratch.used;
 }
 
-static moe_routing alloc_routing(arena *scratch, const network *net, int64_t rows)
+static moe_routing alloc_moe_routing(arena *scratch, const network *net, int64_t rows)
 {
     const int64_t choices = rows * net->active_experts;
     const int64_t expert_width = net->layers->experts.down.in_features;
@@ -65,13 +66,13 @@ static moe_routing alloc_routing(arena *scratch, const network *net, int64_t row
     return routing;
 }
 
-static stream_buffers alloc_streams(arena *scratch, const network *net, int64_t rows)
+static stream_buffers alloc_residual_streams(arena *scratch, const network *net, int64_t rows)
 {
-    const int64_t streams = rows * net->stream_count;
-    stream_buffers buffers = {.values = ALLOC_ARRAY(scratch, streams * net->hidden_size, float)};
-    buffers.norm_scales = ALLOC_ARRAY(scratch, streams, float);
+    const int64_t stream_rows = rows * net->stream_count;
+    stream_buffers buffers = {.values = ALLOC_ARRAY(scratch, stream_rows * net->hidden_size, float)};
+    buffers.norm_scales = ALLOC_ARRAY(scratch, stream_rows, float);
     buffers.low_rank = ALLOC_ARRAY(scratch, rows * net->layers->attention_mixer.down.out_features, float);
-    buffers.inject_scores = ALLOC_ARRAY(scratch, streams * net->stream_count, float);
+    buffers.inject_scores = ALLOC_ARRAY(scratch, stream_rows * net->stream_count, float);
     buffers.mixed = ALLOC_ARRAY(scratch, rows * net->hidden_size, float);
     return buffers;
 }
@@ -79,7 +80,7 @@ static stream_buffers alloc_streams(arena *scratch, const network *net, int64_t 
 /* The indexer's scores grow in steps of this many blocks, because each growth makes Python remap all scratch memory. */
 #define SCORES_GROWTH 4096
 
-static block_selection alloc_selection(arena *scratch, const sparse_sizes *sizes, const pass_args *pass)
+static block_selection alloc_block_selection(arena *scratch, const sparse_sizes *sizes, const pass_args *pass)
 {
     int64_t longest_sequence = 0;
     for (const segment *seg = pass->segments; seg < pass->segments + pass->segment_count; seg++)
@@ -92,7 +93,7 @@ static block_selection alloc_selection(arena *scratch, const sparse_sizes *sizes
     return selection;
 }
 
-/* Return the most `attention_partial` that threads share in any one layer. */
+/* Return the most partial attention results, one for each query and KV split, that threads share in any layer. */
 static int64_t count_partials(const network *net, const pass_args *pass)
 {
     if (net->sparse.layers) {
@@ -146,11 +147,11 @@ static size_t alloc_pass_scratch(thread_context *ctx, int max_threads)
     ctx->intermediate = alloc_activations(&scratch, net->mtp_projection.out_features ? mtp_input_rows(ctx) : pass->rows,
                                           intermediate_width);
     if (net->stream_count)
-        ctx->streams = alloc_streams(&scratch, net, pass->rows);
+        ctx->streams = alloc_residual_streams(&scratch, net, pass->rows);
     if (net->sparse.layers)
-        ctx->selection = alloc_selection(&scratch, &net->sparse, pass);
+        ctx->selection = alloc_block_selection(&scratch, &net->sparse, pass);
     if (net->expert_count)
-        ctx->routing = alloc_routing(&scratch, net, pass->rows);
+        ctx->routing = alloc_moe_routing(&scratch, net, pass->rows);
     if (uses_all_reduce(ctx)) {
         ctx->quantized_sums =
             arena_alloc(&scratch, pass->group->size * pass->rows * max_all_reduce_row_bytes(net->hidden_size));

@@ -12,16 +12,17 @@
 #include "../step.h"
 #include "context.h"
 
+/* The mode of exchange follows from `quant_bytes`: 0 for the all-gather, and 1 or 2 for the quantised all-reduce. */
 INLINE int uses_all_gather(const thread_context *ctx) { return ctx->pass->group && !ctx->pass->group->quant_bytes; }
 INLINE int uses_all_reduce(const thread_context *ctx) { return ctx->pass->group && ctx->pass->group->quant_bytes; }
 
-/* Return the size of one row's sum in the all-reduce. Each block has a two-byte scale and its quants. */
+/* Return the size of one row's sum in the all-reduce. Each block is a two-byte scale and BLOCK integers. */
 INLINE int64_t quantized_sum_bytes(int64_t hidden_size, int64_t quant_bytes)
 {
     return hidden_size / BLOCK * (2 + BLOCK * quant_bytes);
 }
 
-/* Return the most that an all-reduce sends per row, which is two sums of 16 bits. */
+/* Return the most that an all-reduce sends per row: separate 16-bit sums of the routed and the shared experts. */
 INLINE int64_t max_all_reduce_row_bytes(int64_t hidden_size)
 {
     return 2 * quantized_sum_bytes(hidden_size, /*quant_bytes=*/2);
@@ -51,8 +52,7 @@ INLINE float *shard_row(const thread_context *ctx, int64_t rank, int64_t row)
     return ctx->shards + rank * ctx->shard_floats + row * (columns.end - columns.begin);
 }
 
-/* Pass values on as input of the next matmul. They go to `dst`, or to this rank's shard if an all-gather comes
- * first. */
+/* Store `x` as input of the next matmul: in `dst`, or in this rank's shard if an all-gather must come first. */
 INLINE void emit_activations(const thread_context *ctx, const activations *dst, int64_t row, int64_t first_input,
                              const float *x, int64_t count)
 {

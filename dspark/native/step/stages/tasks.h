@@ -40,9 +40,9 @@ typedef struct {
     int64_t total_rows;
     int64_t rows_per_chunk;
     int64_t max_claim; /* the most tasks to claim at once, which should be few if their costs differ */
-    int over_experts;  /* whether the columns are those of all expert batches, concatenated */
+    int over_experts;  /* whether this is an MoE stage, with the columns of all expert batches concatenated */
 
-    /* These describe the queue from which this thread currently claims. */
+    /* These describe the queue from which this thread currently claims tasks. */
     int queue_distance; /* 0 for its own queue, 1 for the next thread's, and so on */
     int64_t queue_first_column;
     int64_t tasks_per_chunk; /* 0 until the queue's size has been computed */
@@ -57,7 +57,7 @@ typedef struct {
 #define NO_CLAIM_LIMIT INT64_MAX
 
 /* From this many rows on, a matmul's tasks take so long that frequent claims cost nothing. A thread then claims only a
- * few at once, so that the others do not wait for one on an efficiency core. */
+ * few at once, so that the others do not wait for a thread on a slow efficiency core. */
 #define LARGE_BATCH_ROWS 64
 #define LARGE_BATCH_CLAIM_LIMIT 2
 

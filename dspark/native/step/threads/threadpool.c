@@ -6,8 +6,8 @@
  * waits for a worker that has not started: after its own share, the caller runs every share that is still unclaimed.
  *
  * A forward pass has hundreds of jobs, too many to sleep between them, so idle threads spin first. They also spin after
- * the pool's release, because the next call from Python usually follows soon. In that phase they yield their core.
- * Otherwise a drafter's threads would hold up the HTTP thread, for which the verifier would then have to wait.
+ * the pool's release, because the next call from Python usually follows soon. In that phase they call sched_yield.
+ * Otherwise a drafter's spinning threads would delay the HTTP thread, and with it the verifier.
  */
 #define _GNU_SOURCE
 #include <pthread.h>
@@ -32,7 +32,7 @@
 /* A job's id holds its thread count in these low bits, and a sequence number above them. */
 #define THREAD_COUNT_MASK ((1u << 22) - 1)
 
-/* A worker thread, in a linked list. The padding keeps `claimed_job` on a cache line of its own. */
+/* A worker thread, in a linked list. */
 typedef struct worker_thread {
     struct worker_thread *next;
     pthread_t thread;
@@ -51,7 +51,7 @@ typedef struct {
 } wait_queue;
 #define WAIT_QUEUE_INIT {0, PTHREAD_MUTEX_INITIALIZER, PTHREAD_COND_INITIALIZER}
 
-/* The current job. The counters of shares run over all jobs so far, and leave out share 0. */
+/* The current job. `published_shares` and `finished_shares` are totals over all jobs, without the caller's share 0. */
 static struct {
     _Alignas(128) _Atomic uint64_t id; /* Storing a new id publishes the job. */
     void (*work)(void *, int, int);    /* This and `context` stay valid until every share is finished. */
@@ -269,8 +269,7 @@ void dspark_threadpool_release(void)
     pthread_mutex_unlock(&pool_lock);
 }
 
-/* Make the workers sleep at once, because no job follows soon. A process that the caller wakes then finds a free
- * core. */
+/* Make the workers sleep at once, as no job follows soon. A process that the caller wakes then finds a free core. */
 EXPORT void dspark_threadpool_park(void)
 {
     if (pthread_mutex_trylock(&pool_lock))

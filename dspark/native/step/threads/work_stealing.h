@@ -14,7 +14,7 @@
 #include "../common.h"
 #include "../step.h"
 
-/* This many threads add almost no overhead to a stage, and find work fastest by checking every queue. */
+/* Any stage may use this many threads at almost no overhead. So few find work fastest by checking every queue. */
 #define FEW_THREADS 4
 /* Each further thread must have this much to read. That takes a few microseconds, which outweighs its overhead. */
 #define MIN_BYTES_PER_THREAD (64 << 10)
@@ -45,7 +45,7 @@ typedef struct {
 
 typedef struct {
     uint64_t epoch; /* the current stage's epoch, from 1 to LAST_EPOCH */
-    /* This is [threads, 2]. Stages alternate between the two, so a thread can prefetch the next without contention. */
+    /* [threads, 2]: stages alternate between two states, so a thread can prefetch its next one without contention */
     queue_state *states;
     _Atomic uint64_t *empty_bits; /* one bit for each empty queue, used only with more than FEW_THREADS */
 } work_queues;
@@ -77,8 +77,8 @@ INLINE _Atomic uint64_t *queue_word(const work_queues *queues, int owner, uint64
 /* Claim up to `max_claim` tasks from the queue of `owner`, which began with `task_count`. Return their numbers within
  * that queue, or an empty range if none is left.
  *
- * A claim takes a fraction of what remains. That keeps claims few, which matters because each waits for all earlier
- * stores, and yet a slow thread never holds much work at the end. */
+ * A claim takes a fraction of what remains. So claims are rare, which matters because an atomic operation waits for all
+ * earlier stores, and yet a slow thread never holds much work at the end. */
 static range claim_tasks(const work_queues *queues, int thread_count, int owner, int is_stealing, int64_t task_count,
                          int64_t max_claim)
 {
@@ -88,13 +88,13 @@ static range claim_tasks(const work_queues *queues, int thread_count, int owner,
     uint64_t observed = atomic_load_explicit(word, memory_order_relaxed);
     const int counter_shift = is_stealing ? COUNT_BITS : 0;
     uint64_t new_state;
-    int64_t front, remaining, claimed;
+    int64_t claimed_by_owner, remaining, claimed;
     do {
         const uint64_t observed_epoch = observed >> 2 * COUNT_BITS;
         const uint64_t state = observed_epoch == queues->epoch ? observed : full_state;
         const int64_t stolen = (int64_t)(state >> COUNT_BITS & mask);
-        front = (int64_t)(state & mask);
-        remaining = task_count - front - stolen;
+        claimed_by_owner = (int64_t)(state & mask);
+        remaining = task_count - claimed_by_owner - stolen;
         const int64_t fraction = is_stealing ? remaining / (thread_count + 1) : remaining / 3;
         claimed = min_i64(min_i64(remaining, max_claim), max_i64(1, fraction));
         new_state = state + ((uint64_t)claimed << counter_shift);
@@ -104,7 +104,7 @@ static range claim_tasks(const work_queues *queues, int thread_count, int owner,
     /* Mark the queue as empty if this claim took its last task, or if it never had any. */
     if (thread_count > FEW_THREADS && claimed == remaining && (claimed || !task_count))
         atomic_fetch_or_explicit(queues->empty_bits + owner / 64, 1ull << owner % 64, memory_order_relaxed);
-    const int64_t first_task = is_stealing ? front + remaining - claimed : front;
+    const int64_t first_task = is_stealing ? claimed_by_owner + remaining - claimed : claimed_by_owner;
     return (range){first_task, first_task + claimed};
 }
 
