@@ -1,8 +1,8 @@
 """Drafts with a separate, smaller language model, as vLLM's `draft_model` method does.
 
 The draft model may be any model that dspark can serve, with the target's tokenizer or another one. This module
-implements `kind.DrafterKind`: it recognises such a model, describes it to the *verifier* (the server), and loads it in
-a *worker* (the drafting process). `small_model/` does the drafting, and `translation/` converts between tokenizers.
+implements `kind.DrafterKind`: it recognises such a model, describes it to the verifier, and loads it in a worker.
+`small_model/` does the drafting, and `translation/` converts between tokenizers.
 
 A *chain* is one request's drafts in a round. A *shortlist* is the part of the vocabulary for which logits are computed.
 *Guesses* are n-gram predictions of the draft model's next tokens, which let one of its passes give several drafts. To
@@ -24,8 +24,8 @@ from dspark.drafters.blocks.drafter_layouts import LAYOUTS
 from dspark.drafters.draft_window import limit_to_window
 from dspark.drafters.kind import Drafter, LoadSettings, RequiredTensors
 from dspark.drafters.small_model.branches import MAX_TREE_TOKENS
-from dspark.drafters.small_model.contexts import LINE_STATES, DraftingModel, ModelContexts
-from dspark.drafters.small_model.drafter import GPU_SLICE, ModelDrafter
+from dspark.drafters.small_model.contexts import MAX_STATES_PER_LINE, DraftingModel, ModelContexts
+from dspark.drafters.small_model.drafter import GPU_PREFILL_CHUNK_TOKENS, ModelDrafter
 from dspark.drafters.small_model.ngram_guesses import NgramGuesser
 from dspark.drafters.small_model.shortlist import Shortlists, SlotShortlists
 from dspark.drafters.translation.drafter import TranslatingDrafter
@@ -66,16 +66,16 @@ A larger window adds few accepted drafts. After this window slides, the tokens t
 STOP_BELOW = 0.4
 """A chain ends once the probability that all of it is accepted falls below this, since each draft costs a pass."""
 NGRAM_STOP_BELOW = 0.3
-"""The value of `STOP_BELOW` where n-gram guesses save about a quarter of the passes."""
+"""The value of `STOP_BELOW` when n-gram guesses save about a quarter of the passes."""
 TRANSLATED_STOP_BELOW = 0.55
 """The value of `STOP_BELOW` for another tokenizer, where a draft takes more passes and is accepted less often."""
 SHORTLIST = 65_536
 """The default number of leading ids in a shortlist.
 
-It is larger than an MTP head's, since the LM head is a smaller share of a draft, and a missing token costs as much.
+It is larger than an MTP head's, because the LM head takes a smaller share of a draft model's pass.
 """
 PHRASES_FOLDER = Path(__file__).parents[1] / "checkpoints" / "smollm2-360m-instruct"
-"""The shipped DSpark drafter whose *phrases*, a corpus of answers, are used for n-gram guesses."""
+"""The shipped DSpark drafter whose corpus of answers (its *phrases*) is used for n-gram guesses."""
 PHRASES_TOKENIZER_HASH = bytes.fromhex("c064be545cb64b07d98971126fb7199fe7b55c348bd0769e37e7eacc1b517f2a")
 """The vocabulary of those phrases, which all sizes of SmolLM2 share."""
 _FILLER_PIECE = re.compile(rb"(\[PAD\d+\]|<unused\d+>)?")
@@ -84,13 +84,13 @@ _FILLER_PIECE = re.compile(rb"(\[PAD\d+\]|<unused\d+>)?")
 
 @dataclass(frozen=True, slots=True)
 class ModelSpec:
-    """The `DrafterSpec` of a draft model. `drafted` is the number of leading token ids that both models have."""
+    """The `DrafterSpec` of a draft model. `shared_vocab_size` counts the leading token ids that both models have."""
 
     location: Path
     located: LocatedTarget
     vocab_size: int
     max_context: int
-    drafted: int = 0
+    shared_vocab_size: int = 0
     target_layer_ids: tuple[int, ...] = ()
     tap_width: int = 0
     max_depth: int = MAX_DEPTH
@@ -105,12 +105,12 @@ class ModelSpec:
 
     def footprint(self, options: ModelEngineOptions) -> Footprint:
         footprint = self.engine(options).footprint()
-        states = footprint.states_per_slot + LINE_STATES
+        states = footprint.states_per_slot + MAX_STATES_PER_LINE
         has_kv_pool = footprint.has_kv_pool and options.ranks == 1
         return limit_to_window(self, replace(footprint, states_per_slot=states, has_kv_pool=has_kv_pool))
 
     def download(self) -> None:
-        with _as_drafter(self.location):
+        with _reworded_errors(self.location):
             self.located.download()
 
     def needs(self, target: TargetOutline) -> RequiredTensors:
@@ -125,7 +125,7 @@ class ModelSpec:
 
         Raises ModelConfigError if translation is needed but impossible.
         """
-        with _as_drafter(self.location), self.located.files.named():
+        with _reworded_errors(self.location), self.located.files.named():
             draft_table = token_table.of_draft_model(self.source)
         return draft_table.digest == tokenizer_hash or not _differing_table(self.location, draft_table, target)
 
@@ -133,9 +133,10 @@ class ModelSpec:
         has_same_vocab = self.has_tokens_of(target, tokenizer_hash)
         self.download()
         self.source.digest_whole_files = target.digest_whole_files
+        draft_vocab_size = self.shared_vocab_size if has_same_vocab else self.vocab_size
         return Compatibility(
             vocab_size=self.vocab_size,
-            token_map_hash=identity.token_map_hash(np.arange(self.drafted if has_same_vocab else self.vocab_size)),
+            token_map_hash=identity.token_map_hash(np.arange(draft_vocab_size)),
             draft_identity=self.source.identity(),
             target_identity=target.identity(),
             tokenizer_hash=tokenizer_hash,
@@ -150,7 +151,7 @@ class ModelSpec:
             return _choose_engine(self.source, options)
 
 
-def names_gguf(where: str) -> bool:
+def is_gguf_name(where: str) -> bool:
     """Return whether the path or hub name `where` means a GGUF, or a repository that has only GGUFs."""
     path = hub.on_disk(where)
     looks_like_gguf = is_gguf(path) if path else (where.endswith(".gguf") or ":" in where)
@@ -164,7 +165,7 @@ def names_gguf(where: str) -> bool:
 
 
 def claims(where: str) -> bool:
-    if where == EMBEDDED or names_gguf(where):
+    if where == EMBEDDED or is_gguf_name(where):
         return True
     try:
         raw = described(where)
@@ -179,22 +180,21 @@ def claims(where: str) -> bool:
 
 
 def read(where: str, target: DecoderConfig | TargetSizes) -> ModelSpec:
-    with _as_drafter(where):
+    with _reworded_errors(where):
         located = locate(where)
         with located.files.named():
             description = register.choose(located.source, ModelEngineOptions()).description
             if not located.files.is_whole:
                 token_table.of_draft_model(located.source)
-    return ModelSpec(
-        Path(where), located, target.vocab_size, description.max_context, min(description.vocab_size, target.vocab_size)
-    )
+    shared_vocab_size = min(description.vocab_size, target.vocab_size)
+    return ModelSpec(Path(where), located, target.vocab_size, description.max_context, shared_vocab_size)
 
 
 def load(location: Path, target: TargetOutline, loading: LoadSettings) -> Drafter:
     engine = _choose_engine(open_target(location.as_posix()), loading.options)
     description = engine.description
     capacity = _slot_capacity(engine, loading)
-    with _as_drafter(location):
+    with _reworded_errors(location):
         draft_table = token_table.of_draft_model(engine.source)
     translator = _translator(location, engine, draft_table, target, loading.turns)
     default_stop_below = TRANSLATED_STOP_BELOW if translator else STOP_BELOW
@@ -230,10 +230,9 @@ def load(location: Path, target: TargetOutline, loading: LoadSettings) -> Drafte
     )
     shortlists = None
     if takes_shortlist(engine):
-        shortlists = _shortlists(
-            cast("PackedTarget", model), description.vocab_size if translator else shared_vocab_size, loading
-        )
-    # In other cases, a guessed token makes a pass noticeably slower, or might not be rolled back.
+        logit_count = description.vocab_size if translator else shared_vocab_size
+        shortlists = _shortlists(cast("PackedTarget", model), logit_count, loading)
+    # Guessed tokens are nearly free only in a memory-bound pass, and a recurrent state might not roll them back.
     is_memory_bound = takes_shortlist(engine) and description.even_passes
     guesses_drafts = is_memory_bound and description.rollback is None
     has_corpus = guesses_drafts and draft_table.digest == PHRASES_TOKENIZER_HASH
@@ -256,7 +255,7 @@ def load(location: Path, target: TargetOutline, loading: LoadSettings) -> Drafte
     if has_corpus:
         drafter.ngram_guesser = NgramGuesser(lambda: _read_corpus(description.vocab_size))
     if is_on_gpu:
-        drafter.slice_tokens = GPU_SLICE
+        drafter.slice_tokens = GPU_PREFILL_CHUNK_TOKENS
     return drafter
 
 
@@ -310,7 +309,7 @@ def _translator(
         return None
     target_tokenizer = target_table if target_table.word_splitter_json else target.tokenizer()
     assert not isinstance(target_tokenizer, bytes)
-    with _as_drafter(location):
+    with _reworded_errors(location):
         draft_tokenizer = register.read_tokenizer(engine.source)
     return WordTranslator(
         TranslationVocabulary(target_tokenizer, target.config.vocab_size),
@@ -345,7 +344,7 @@ def _differing_table(location: Path, draft_table: TokenTable, target: TargetOutl
 
 def _choose_engine(source: TargetSource, options: ModelEngineOptions) -> ModelEngine:
     """Choose the draft model's engine. `--quantization` and `--kv-cache-dtype` apply to the target only."""
-    with _as_drafter(source.path):
+    with _reworded_errors(source.path):
         return register.choose(source, replace(options, quantization="none", kv_cache_dtype="auto", role="draft model"))
 
 
@@ -362,13 +361,12 @@ def _count_positions(engine: ModelEngine, loading: LoadSettings) -> int:
 
 def _load_model(engine: ModelEngine, loading: LoadSettings) -> DraftingModel:
     """Load this rank's shard of the model."""
-    return engine.load(
-        _count_positions(engine, loading), RankShare.of(engine.source.config, loading.group) if loading.group else None
-    )
+    share = RankShare.of(engine.source.config, loading.group) if loading.group else None
+    return engine.load(_count_positions(engine, loading), share)
 
 
 @contextmanager
-def _as_drafter(where: object) -> Iterator[None]:
+def _reworded_errors(where: object) -> Iterator[None]:
     """Reword the loaders' errors, which speak of `--target`, so that they name the draft model."""
     try:
         yield

@@ -1,6 +1,6 @@
 """The draft context window: the part of a long text that a drafter reads (`--draft-reach`).
 
-The *verifier* is the server, and a *worker* is the process that drafts. *Taps* are the target's hidden states, which
+*Taps* are the target's hidden states, which
 some drafters read instead of tokens. A *block drafter*, such as DSpark, computes all drafts of a round in one pass. A
 `DrafterSpec`'s `tail` is the sliding window of the drafter's attention.
 
@@ -20,7 +20,7 @@ from dspark.models.engines.footprint import Footprint
 MIN_DRAFT_WINDOW = 64
 _TAP_BLOCK_TOKENS = 16
 """A verifier keeps taps in blocks of this size."""
-_MIN_KEPT_TAPS = 256
+_MIN_KEPT_TAPS = 256  # the tokens that remain when a window without a set size slides
 _OPENING_TOKENS = 32
 """The number of leading tokens that stay in a block drafter's window.
 
@@ -29,7 +29,7 @@ Every text that it was trained on had a beginning, and it drafts worse without o
 
 
 class SlidingDraftWindow(NamedTuple):
-    """A window of at most `size` positions that slides by `step`. The first `opening` positions always stay in it."""
+    """A window of at most `size` positions that slides by `step`. It always keeps the text's first `opening` tokens."""
 
     size: int
     step: int
@@ -53,7 +53,7 @@ class SlidingDraftWindow(NamedTuple):
 
     def start(self, end: int) -> int:
         """Return how many positions the window drops from a context of length `end`."""
-        return max(0, -((self.size - end) // self.step) * self.step)
+        return max(0, -((self.size - end) // self.step) * self.step)  # the excess, rounded up to whole steps
 
     def first(self, end: int) -> int:
         """Return the first position after the dropped positions, or 0 if none are dropped."""
@@ -63,11 +63,9 @@ class SlidingDraftWindow(NamedTuple):
 
 def with_draft_window(spec: DrafterSpec, window_tokens: int | None) -> DrafterSpec:
     """Return the spec with a window of `window_tokens`. 0 means the whole text, and None keeps the default."""
-    return (
-        spec
-        if window_tokens is None
-        else cast(DrafterSpec, replace(cast(Any, spec), draft_window=window_tokens or None))
-    )
+    if window_tokens is None:
+        return spec
+    return cast(DrafterSpec, replace(cast(Any, spec), draft_window=window_tokens or None))
 
 
 def positions_read(spec: DrafterSpec) -> int | None:
@@ -95,10 +93,11 @@ def window_of(spec: DrafterSpec, length: int) -> SlidingDraftWindow:
     requests ever fill their slot, so the step is large and few taps are kept.
     """
     window = SlidingDraftWindow.halving(length)
-    if not spec.tap_width or (spec.draft_window and (spec.tail or drafts_in_passes(spec))):
+    if not spec.tap_width:
         return window
     if spec.draft_window:
-        return SlidingDraftWindow.with_opening(length)
+        needs_opening = not spec.tail and not drafts_in_passes(spec)  # a block drafter with full attention
+        return SlidingDraftWindow.with_opening(length) if needs_opening else window
     return SlidingDraftWindow(length, max(window.step, length - (spec.tail or _MIN_KEPT_TAPS)))
 
 

@@ -1,4 +1,4 @@
-"""Warns about the parts of a drafter's checkpoint that dspark does not obey.
+"""Warns about the config fields and tensors of a drafter's checkpoint that dspark ignores.
 
 A drafter that is computed wrongly causes no error, only fewer accepted drafts. So each checkpoint reader passes every
 field that it does not know, and every tensor that it does not use, to this module. They are not refused, because
@@ -35,12 +35,10 @@ def unknown_fields(fields: Mapping[str, Any], known: Collection[str], prefixes: 
 
 
 def warn_of_fields(file: Path, names: Iterable[str]) -> None:
-    """Warn that these fields of a drafter's configuration are ignored, if there are any."""
     _warn_once(file, "fields that dspark does not know", tuple(sorted(names)))
 
 
 def warn_of_tensors(directory: Path, names: Iterable[str]) -> None:
-    """Warn that these tensors of a drafter are ignored, if there are any."""
     _warn_once(directory, "tensors that dspark does not use", tuple(sorted(names)))
 
 

@@ -1,8 +1,8 @@
 """The interfaces that every kind of drafter implements.
 
-A `DrafterKind` recognizes and loads one type of drafter, such as draft models or MTP heads. It gives the *verifier*
-(the server with the target) a `DrafterSpec`, which describes the drafter without loading it. It gives the *worker* (the
-drafting process) a `Drafter`, which computes. The two compare their models in the handshake message HELLO.
+A `DrafterKind` recognizes and loads one type of drafter, such as draft models or MTP heads. It gives the verifier a
+`DrafterSpec`, which describes the drafter without loading it, and gives the worker a `Drafter`, which computes. The two
+compare their models in the handshake message HELLO.
 
 In a round, the worker grows a `DraftChain` of drafts for each request, and asks for a `DraftOutput` on each next token.
 A chain starts at the *anchor*, the request's last committed token. A *slot* holds one request's context: its tokens, or
@@ -37,7 +37,7 @@ if TYPE_CHECKING:
 NEARLY_GREEDY_TEMPERATURE = 0.4
 """The draft temperature below which sampling mostly picks the likeliest token."""
 MATCH_SUPPORT = 64
-"""The size of the draft distribution when only the drafted ids are sent to the verifier."""
+"""The top-k from which drafts are sampled when only their ids, and no distributions, are sent to the verifier."""
 _EMBEDDING_TAP_IN_HELLO = FINAL_NORM - 1
 """The number of the embedding's tap in HELLO, where tap numbers cannot be negative. Peers only compare them."""
 
@@ -53,7 +53,7 @@ class DrafterSpec(Protocol):
     def location(self) -> Path:
         """The value of `--drafter` that makes a worker load it.
 
-        It may be a name on the hub. So its text is `as_posix()`, which keeps the slash on Windows.
+        It may be a name on the hub, so convert it with `as_posix()`, which keeps the slash on Windows.
         """
 
     @property
@@ -78,7 +78,7 @@ class DrafterSpec(Protocol):
 
     @property
     def default_support(self) -> int | None:
-        """The default size of a draft distribution, or None for as many entries as the temperature needs."""
+        """The default top-k of a draft distribution, or None to choose it by the temperature."""
 
     @property
     def tail(self) -> int | None:
@@ -103,7 +103,7 @@ class DrafterSpec(Protocol):
 
 
 class RequiredTensors(NamedTuple):
-    """The tensors that a paired machine must fetch to run a drafter. Headers and tokenizers are always sent."""
+    """The tensors that a machine in `dspark join` fetches to run a drafter. Headers and tokenizers are always sent."""
 
     drafter_path: Path
     """The drafter's folder or GGUF on this disk, which may also be the target's."""
@@ -114,7 +114,7 @@ class RequiredTensors(NamedTuple):
     is_head: bool = False
     """Whether the drafter is an MTP head, which a worker loads as `mtp:PATH`."""
     turns: tuple[str, ...] = ()
-    """The separators that a draft model's chat template writes, so that the other machine need not run the template."""
+    """The text that a draft model's chat template puts between messages, so that the other machine need not run it."""
 
 
 @runtime_checkable
@@ -203,7 +203,7 @@ class DraftChain:
     """Whether sampling has begun in `ratio` mode.
 
     From then on, every output must take the same work, whatever the tokens are and whatever is cached. Otherwise some
-    drafts would miss the deadline more often than others.
+    drafts would miss the deadline more often than others, which would bias the output.
     """
     ends_below: float = 0.0
     """The confidence below which the next draft ends the chain."""
@@ -217,6 +217,7 @@ class DraftOutput(NamedTuple):
     confidence_logit: float | None
     """The log-odds that the draft is accepted if all earlier drafts are, or None without an estimate."""
     token: int = -1
+    """The token that is drafted if `logits` is None."""
     ids: NDArray[np.int32] | None = None
     """The target's token id of each logit, in ascending order, if the logits cover only some of the `draft_ids`."""
 
@@ -229,7 +230,7 @@ class DrafterSlots(Protocol):
     stop_below: float
     """A chain ends once the probability that all of it is accepted falls below this. It is 0 if drafts cost nothing."""
     works_ahead: bool
-    """Whether it can draft between rounds. It then needs no taps, and gives the output after any tokens of a chain."""
+    """Whether it can draft between rounds. It then needs no taps, and can predict after any prefix of a chain."""
     even_passes: bool
     """Whether a pass takes the same time for every token, which is not so with MoE routing or another tokenizer."""
 

@@ -18,11 +18,11 @@ KINDS: tuple[DrafterKind, ...] = (
     dflash,
     dspark_checkpoint,
 )
-"""All kinds, in the order in which they are asked whether they claim a drafter."""
+"""All kinds, in the order in which their `claims` is asked whether they recognise a drafter."""
 METHODS = tuple(sorted({kind.METHOD for kind in KINDS if kind.METHOD}))
 
 
 def kind_of(where: str, method: str | None = None) -> DrafterKind:
-    """Return the first kind of `method` that claims the drafter, or else the last, whose reader says what is wrong."""
+    """Return the first kind of `method` that claims the path or name `where`, or else the last, to report the error."""
     *others, last = (kind for kind in KINDS if method is None or kind.METHOD in (method, None))
     return next((kind for kind in others if kind.claims(where)), last)

@@ -1,7 +1,7 @@
 """The static GPU buffers of a drafting round. They are allocated once, so that CUDA graphs can read and write them.
 
-A CUDA graph needs static shapes, so batch sizes and context lengths are rounded up to buckets (`doublings`). A *word*
-is an int64 in the buffer that the host uploads once for each round.
+A CUDA graph needs static shapes, so batch sizes and context lengths are rounded up to buckets. A *word* is an int64 in
+the buffer that the host uploads once for each round.
 """
 
 import numpy as np
@@ -15,14 +15,14 @@ SHORTEST_SPAN = 1024
 """The smallest context-length bucket, in tokens."""
 
 
-def doublings(first: int, last: int) -> list[int]:
+def bucket_sizes(first: int, last: int) -> list[int]:
     """Return the static sizes to which a size is rounded up: `first`, its doublings, and finally `last`."""
     return [*(first << n for n in range(last.bit_length()) if first << n < last), last]
 
 
 def rounded_up(size: int, sizes: list[int]) -> int:
     """Return the smallest of the ascending bucket `sizes` that holds `size`."""
-    return next(static for static in sizes if static >= size)
+    return next(bucket for bucket in sizes if bucket >= size)
 
 
 class RoundBuffers:
@@ -49,7 +49,7 @@ class RoundBuffers:
     ) -> None:
         self.device = device
         self.depth = depth
-        self.batches = doublings(1, min(slots, MAX_REQUESTS))
+        self.batches = bucket_sizes(1, min(slots, MAX_REQUESTS))
         max_batch = self.batches[-1]
         self._sampler_words = 2 + depth  # the temperature, the top-k, and a random number for each draft
         self._record_words = self._sampler_words + request_words

@@ -1,6 +1,6 @@
 """The drafter kind for a third-party program that speaks the wire protocol. dspark never loads its weights.
 
-The verifier (server) knows it from a JSON "facts file", with its identity and the target layers whose hidden states
+The verifier knows it from a JSON "facts file", with its identity and the target layers whose hidden states
 (taps) it wants. What the file says about the target is compared with the real target, so that the verifier never claims
 in the handshake (HELLO) to be another model.
 """
@@ -27,8 +27,8 @@ METHOD = None
 class ThirdPartySpec:
     """The `DrafterSpec` of a third-party drafter.
 
-    The drafter states its limits only in its reply to HELLO, and a request for wider draft distributions than it offers
-    gets no drafts. So the default number of drafts (`depth`) and of entries in a distribution (`support`) are modest.
+    The drafter states its limits only in its reply to HELLO, and a request for a larger top-k than it offers gets no
+    drafts. So the default number of drafts (`default_depth`) and the default top-k (`default_support`) are small.
     """
 
     location: Path
@@ -59,7 +59,7 @@ class ThirdPartySpec:
         if taps == [FINAL_NORM]:
             width = final_tap_width(target) or width
         self._expect(vocab_size=target.vocab_size, tap_width=width, tap_dtype=Dtype.BF16, wire_major=MAJOR)
-        if taps != sorted(set(taps)) or any(target.layers <= layer != FINAL_NORM for layer in taps):
+        if taps != sorted(set(taps)) or any(layer >= target.layers and layer != FINAL_NORM for layer in taps):
             raise ModelConfigError(
                 f"{self.location}: tap_layers {taps}: give ascending layer numbers from 0 to {target.layers - 1}, "
                 f"or {FINAL_NORM} for the tap after the final norm"

@@ -1,1 +1,1 @@
-"""Earlier answers as a source of drafts: `--remember-answers`."""
+"""Drafts by n-gram lookup in the target's earlier answers (`--remember-answers`)."""

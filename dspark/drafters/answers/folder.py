@@ -1,11 +1,10 @@
 """Persists an `AnswerMemory`, the earlier answers from which drafts are looked up, so that it survives a restart.
 
 A *scope* is the set of requests that may learn from each other's answers: those with one API key and `cache_salt`. The
-*verifier* (server) derives a number for each scope from a secret, and its *workers* (drafting processes) see only those
-numbers. With its file, a restarted verifier finds its scopes again, also in its workers' files, and no other verifier
-can find them.
+verifier derives each scope's number from a random secret, and its workers see only the numbers. The secret is stored
+too, so a restarted verifier gets the same numbers, and no other verifier can find its scopes in a worker's file.
 
-The file holds `_MAGIC`, the secret, the number, length and tokens of each scope, and a checksum that also covers the
+The file's layout is `_MAGIC`, the secret, each scope's (number, length, tokens), and a checksum of all that and of the
 target's identity.
 """
 
@@ -25,7 +24,7 @@ from typing import BinaryIO, Literal
 import numpy as np
 
 from dspark import system
-from dspark.drafters.answers.memory import SCOPE_TOKENS, SCOPES, AnswerMemory, Tokens
+from dspark.drafters.answers.memory import MAX_SCOPES, SCOPE_TOKENS, AnswerMemory, Tokens
 from dspark.errors import UserError
 
 logger = logging.getLogger(__name__)
@@ -37,7 +36,7 @@ _MAGIC = b"dspark answers 1"
 _SECRET_BYTES = 16
 _CHECKSUM_BYTES = 32
 _SCOPE_HEADER = struct.Struct("<QI")
-_MAX_FILE_BYTES = len(_MAGIC) + _SECRET_BYTES + SCOPES * (_SCOPE_HEADER.size + 4 * SCOPE_TOKENS) + _CHECKSUM_BYTES
+_MAX_FILE_BYTES = len(_MAGIC) + _SECRET_BYTES + MAX_SCOPES * (_SCOPE_HEADER.size + 4 * SCOPE_TOKENS) + _CHECKSUM_BYTES
 
 
 class AnswerFile:
@@ -53,17 +52,17 @@ class AnswerFile:
         self._target_digest = hashlib.sha256(target.encode()).digest()
         self._memory = memory
         self.secret = secrets.token_bytes(_SECRET_BYTES)
-        self._timer: threading.Timer | None = None
-        self._writing = threading.Lock()
+        self._timer: threading.Timer | None = None  # set while there are unsaved answers
+        self._write_lock = threading.Lock()
         names = [role] if role == "verifier" else [f"{role}-{number}" for number in range(1, MAX_WORKERS + 1)]
         try:
             folder.mkdir(mode=0o700, parents=True, exist_ok=True)
             paths = (folder / f"{self._target_digest.hex()[:16]}-{name}.answers" for name in names)
-            if (claimed := next(filter(None, map(_claim, paths)), None)) is None:
+            if (claimed := next(filter(None, map(_try_lock, paths)), None)) is None:
                 raise UserError(f"--answers-folder {folder}: another {role} is using it: give each a folder of its own")
-            self.path, self._lock = claimed
+            self.path, self._lock_file = claimed
             if not self._read():
-                self._write()  # the secret must outlast a crash, and an unwritable folder must be reported now
+                self._write()  # The secret must survive a crash, and an unwritable folder must be reported now.
         except OSError as error:
             raise UserError(f"--answers-folder {folder}: {error.strerror}: name a folder that you can write") from None
         if memory is not None:
@@ -74,8 +73,8 @@ class AnswerFile:
         if (timer := self._timer) is not None:
             timer.cancel()
         self._save()
-        with self._writing:
-            self._lock.close()
+        with self._write_lock:
+            self._lock_file.close()
 
     def _save_soon(self) -> None:
         if self._timer is None:
@@ -84,8 +83,8 @@ class AnswerFile:
             timer.start()
 
     def _save(self) -> None:
-        with self._writing:
-            if self._timer is None or self._lock.closed:
+        with self._write_lock:
+            if self._timer is None or self._lock_file.closed:
                 return
             self._timer = None
             try:
@@ -97,18 +96,18 @@ class AnswerFile:
     def _reclaim_if_removed(self) -> None:
         """Create the folder and the lock again if somebody has deleted them. Raises OSError."""
         lock_path = self.path.with_suffix(".lock")
-        if lock_path.exists() and os.path.samestat(lock_path.stat(), os.fstat(self._lock.fileno())):
+        if lock_path.exists() and os.path.samestat(lock_path.stat(), os.fstat(self._lock_file.fileno())):
             return
         self.path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-        if (claimed := _claim(self.path)) is None:
+        if (claimed := _try_lock(self.path)) is None:
             raise OSError(errno.EAGAIN, "another process is using it")
-        self._lock.close()
-        _, self._lock = claimed
+        self._lock_file.close()
+        _, self._lock_file = claimed
 
     def _write(self) -> None:
         """Replace the file atomically.
 
-        The temporary file has a fixed name, so that crashes leave no pile of copies. The lock makes that safe.
+        The temporary file has a fixed name, so that crashes do not accumulate copies. The file lock makes that safe.
         """
         temporary_path = self.path.with_suffix(".new")
         checksum = hashlib.sha256(self._target_digest)
@@ -164,8 +163,8 @@ def _read_private_file(path: Path) -> bytes:
         return file.read(min(status.st_size, _MAX_FILE_BYTES))
 
 
-def _claim(path: Path) -> tuple[Path, BinaryIO] | None:
-    """Lock a file of answers. Return its path and the lock, or None if another process holds it."""
+def _try_lock(path: Path) -> tuple[Path, BinaryIO] | None:
+    """Lock an answer file. Return its path and its open lock file, or None if another process holds it."""
     lock = open(path.with_suffix(".lock"), "ab", opener=system.open_private)  # noqa: SIM115 (it is held until `close`)
     if not system.try_lock(lock.fileno()):
         lock.close()

@@ -1,8 +1,7 @@
 """Remembers the target's latest answers, in memory of a fixed size, so that `recall.py` can draft from them.
 
 A *scope* is the set of requests that may learn from each other's answers. The server derives its number from the API
-key and `cache_salt`, under a secret. Each scope has one row of a preallocated matrix. One scope's tokens are never
-visible to another: scopes only compete for the rows.
+key and `cache_salt`, under a secret. Each scope has one row of a preallocated matrix, and never sees another's tokens.
 """
 
 import threading
@@ -14,20 +13,20 @@ from numpy.typing import NDArray
 
 Tokens = NDArray[np.int32]
 
-SCOPES = 128
+MAX_SCOPES = 128
 SCOPE_TOKENS = 65_536
 """The capacity of a scope, which makes 32 MiB in all. A lookup scans a whole scope, so this also bounds its time."""
 START = -1
 """The marker before each answer."""
 GAP = -2
 """The marker for tokens that this process never received."""
-MARGIN = 128
+PADDING_TOKENS = 128
 """The number of `GAP` markers before each row, because `native/answers.c` reads that far back."""
 
 
 @dataclass(slots=True)
 class ScopeAnswers:
-    """A scope's answers are the first `length` of `tokens`, the latest last."""
+    """One scope's row of the matrix. The first `length` of its `tokens` are the answers, oldest first."""
 
     tokens: Tokens
     length: int = 0
@@ -40,12 +39,13 @@ class AnswerMemory:
     addition. One thread adds and looks up, while another may read `contents`.
     """
 
-    def __init__(self, max_answers: int | None = None, scopes: int = SCOPES, tokens: int = SCOPE_TOKENS) -> None:
+    def __init__(self, max_answers: int | None = None, scopes: int = MAX_SCOPES, tokens: int = SCOPE_TOKENS) -> None:
         self.scope_capacity = tokens
         self._max_answers = max_answers or tokens
         self.on_change: Callable[[], None] = lambda: None
         # `np.full` touches every page now, so the process does not grow as answers arrive.
-        self._free = [ScopeAnswers(row[MARGIN:]) for row in np.full((scopes, MARGIN + tokens), GAP, np.int32)]
+        matrix = np.full((scopes, PADDING_TOKENS + tokens), GAP, np.int32)
+        self._free_rows = [ScopeAnswers(row[PADDING_TOKENS:]) for row in matrix]
         self.rows: dict[int, ScopeAnswers] = {}
         """The row of each scope, with the most recently updated one last."""
         self._lock = threading.Lock()
@@ -56,12 +56,12 @@ class AnswerMemory:
         A full scope evicts its oldest answers. If no row is free, a new scope evicts the least recently updated one.
         """
         with self._lock:
-            row = self.rows[scope] = self.rows.pop(scope) if scope in self.rows else self._allocate_row()
+            row = self.rows.pop(scope) if scope in self.rows else self._allocate_row()
+            self.rows[scope] = row
             all_tokens = np.concatenate([row.tokens[: row.length], answers])
             answer_starts = np.flatnonzero(all_tokens == START)[-self._max_answers :]
-            first_kept_index = answer_starts[answer_starts >= len(all_tokens) - self.scope_capacity].min(
-                initial=len(all_tokens)
-            )
+            fitting_starts = answer_starts[answer_starts >= len(all_tokens) - self.scope_capacity]
+            first_kept_index = fitting_starts.min(initial=len(all_tokens))
             row.length = len(all_tokens) - int(first_kept_index)
             row.tokens[: row.length] = all_tokens[first_kept_index:]
         self.on_change()
@@ -81,6 +81,6 @@ class AnswerMemory:
                 yield scope, tokens
 
     def _allocate_row(self) -> ScopeAnswers:
-        row = self._free.pop() if self._free else self.rows.pop(next(iter(self.rows)))
+        row = self._free_rows.pop() if self._free_rows else self.rows.pop(next(iter(self.rows)))
         row.length = 0
         return row

@@ -1,8 +1,8 @@
 """Predicts a request's next tokens by n-gram lookup in the earlier answers of its scope (its API key and `cache_salt`).
 
-People ask the same kind of thing all day, and the target answers in the same words. `native/answers.c` counts which
-tokens followed the current suffix before. A *worker* (drafting process) mixes those counts into its drafter's logits
-before it samples, so the output stays exact. The server itself drafts the likeliest tokens, as in prompt lookup.
+Clients often repeat similar requests, and get similar answers. `native/answers.c` counts which tokens followed the
+current suffix before. A worker mixes those counts into its drafter's logits before it samples (`mixed`), so the output
+stays exact. The verifier can also draft the likeliest tokens directly (`path`), as in prompt lookup.
 
 An answer joins the memory when its request ends, which is never during a round. Prompts are not remembered.
 """
@@ -20,37 +20,39 @@ from dspark.drafters.kind import DraftChain, DraftOutput
 from dspark.errors import UserError
 from dspark.native.kernels import NativeDraftSource, address_of
 
-# As in answers.c.
+# These mirror native/answers.c, which documents them.
 SUFFIX_TOKENS = 16
 MAX_CANDIDATES = 8
 MAX_PATH_TOKENS = 32
 MAX_CONFIDENCE_LOGIT = 8.0
 CANDIDATES_DTYPE = np.dtype(
     [
-        *(("count", "i4"), ("likeliest", "i4"), ("probability", "f4")),
-        *((name, kind, MAX_CANDIDATES) for name, kind in (("tokens", "i4"), ("boosts", "f4"), ("masses", "f4"))),
+        ("count", "i4"),
+        ("likeliest", "i4"),
+        ("probability", "f4"),
+        ("tokens", "i4", MAX_CANDIDATES),
+        ("boosts", "f4", MAX_CANDIDATES),
+        ("masses", "f4", MAX_CANDIDATES),
     ]
 )
 """Mirrors `Candidates` in answers.c, which holds the possible next tokens at one position."""
 MIN_SURVIVAL = 0.1
-"""The joint probability of a path's tokens below which the path ends."""
+"""`AnswerRecall.path` stops once the probability that all its tokens are right falls below this."""
 
 
 class _Native(ctypes.Structure):
-    """Mirrors `AnswerRecall` in answers.c, which documents the fields."""
+    """Mirrors `Recall` in answers.c, which documents the fields."""
 
     _fields_ = (
         ("source", NativeDraftSource),
         *((name, ctypes.c_void_p) for name in ("inner", "answers", "text", "ids", "mixed_logits", "candidates")),
-        *(
-            (name, ctypes.c_int64)
-            for name in ("answers_length", "text_length", "logit_count", "vocab_size", "is_sampled")
-        ),
+        *((name, ctypes.c_int64) for name in ("answers_length", "text_length", "logit_count", "vocab_size")),
+        ("is_sampled", ctypes.c_int64),
     )
 
 
 class AnswerInProgress:
-    """One request's answer as far as it is known, after `START`. Drafts continue its last token.
+    """The tokens of one request's answer so far, after the marker `START`. Drafts continue its last token.
 
     Only the first `max_tokens` tokens are remembered, so that one answer cannot evict all others.
     """
@@ -74,7 +76,7 @@ class AnswerInProgress:
             self.tokens.append(GAP)
         self.tokens.extend(tokens[max(0, self._end_position - position) :])
         self._end_position = position + len(tokens)
-        del self.tokens[self.max_tokens : -SUFFIX_TOKENS]
+        del self.tokens[self.max_tokens : -SUFFIX_TOKENS]  # Lookups still need the latest tokens.
 
 
 class AnswerRecall:
@@ -107,7 +109,7 @@ class AnswerRecall:
 
     def learn(self, answer: AnswerInProgress) -> bool:
         """Remember the answer of a finished request. Return False if it is too short to predict anything."""
-        if len(answer.tokens) <= 2:
+        if len(answer.tokens) <= 2:  # `START` and at most one token
             return False
         self.memory.add(answer.scope, np.array(answer.tokens[: answer.max_tokens], np.int32))
         return True
@@ -116,9 +118,8 @@ class AnswerRecall:
         """Follow the likeliest continuation for up to `depth` tokens, and return the candidates at each position."""
         if not self._set_inputs(answer, nearly_greedy):
             return self._candidates[:0]
-        return self._candidates[
-            : self._library.dspark_recall_path(self._address, answer.tokens[-1], depth, MIN_SURVIVAL)
-        ]
+        length = self._library.dspark_recall_path(self._address, answer.tokens[-1], depth, MIN_SURVIVAL)
+        return self._candidates[:length]
 
     def mixed(
         self, answer: AnswerInProgress, chain: DraftChain, output: DraftOutput, ids: NDArray[np.int32]
@@ -134,9 +135,10 @@ class AnswerRecall:
         if logits.shape != ids.shape:
             raise ValueError(f"{len(ids)} tokens have logits of the shape {logits.shape}")
         mix = self._library.dspark_recall_mix
-        token = mix(self._address, address_of(logits), output.confidence_logit or 0.0, *tokens.buffer_info())
+        forced_token = mix(self._address, address_of(logits), output.confidence_logit or 0.0, *tokens.buffer_info())
         confidence_logit = None if output.confidence_logit is None else self._native.source.confidence_logit
-        return DraftOutput(self._mixed_logits[: len(ids)] if token < 0 else None, confidence_logit, token, output.ids)
+        mixed_logits = self._mixed_logits[: len(ids)] if forced_token < 0 else None
+        return DraftOutput(mixed_logits, confidence_logit, forced_token, output.ids)
 
     def wrap_draft_source(
         self, answer: AnswerInProgress, chain: DraftChain, draft_source: int, ids: NDArray[np.int32]

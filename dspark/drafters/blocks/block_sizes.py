@@ -13,7 +13,7 @@ class BlockSizes(Protocol):
 
     @property
     def tap_width(self) -> int:
-        """The number of features in one token's concatenated taps."""
+        """The total width of one token's taps, which are the target's hidden states that the drafter reads."""
 
     @property
     def block_size(self) -> int:

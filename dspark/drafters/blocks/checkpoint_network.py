@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 
 def find_tensors(checkpoint: StoredDrafter, source: TargetOutline) -> tuple[DrafterConfig, dict[str, StoredTensor]]:
-    """Return a drafter's sizes and tensors, without reading those. Raises ModelConfigError unless they agree."""
+    """Return a drafter's config and its tensors, still unread. Raises ModelConfigError if their shapes differ."""
     config = checkpoint.config_beside(source)
     stored = checkpoint.with_embedding(source)
     with add_path_to_errors(checkpoint.directory):
@@ -36,7 +36,7 @@ def load_drafter(
     max_positions: int | None = None,
     share: RankShare | None = None,
 ) -> DrafterNetwork | PackedDrafter:
-    """Load a worker's drafter with the target's embedding. If `share` is given, load only this rank's shard."""
+    """Load a drafter with the embedding of the target `source`. With `share`, load only this rank's shard."""
     options = ModelEngineOptions(device=device, dtype=dtype)
     DecoderEngine.check_options(options)
     config, stored = find_tensors(checkpoint, source)

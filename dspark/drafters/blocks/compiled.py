@@ -1,6 +1,6 @@
-"""A block drafter whose whole drafting loop can run in C, in `native/chain.c`.
+"""A DSpark drafter whose whole drafting loop can run in C, in `native/chain.c`, instead of token by token in Python.
 
-That needs a network on the packed CPU engine, and the n-gram index of `phrases`.
+That needs a network on the packed engine (dspark's CPU kernels), and the checkpoint's n-gram index, `phrases`.
 """
 
 from numpy.typing import ArrayLike
@@ -13,7 +13,7 @@ from dspark.drafters.kind import DraftChain
 
 
 class CompiledBlockDrafter(BlockDrafter):
-    """A `CompiledDrafter`. Its network must have `native_heads`."""
+    """A `BlockDrafter` that implements `kind.CompiledDrafter`. Its network must have `native_heads`."""
 
     def __init__(
         self, network: PackedDrafter, draft_ids: ArrayLike, slots: int, length: int, phrases: PhraseIndex
@@ -22,8 +22,8 @@ class CompiledBlockDrafter(BlockDrafter):
         self._draft_source = BlockDraftSource(network, phrases)
 
     def native_draft_source(self, chain: DraftChain) -> int:
+        """Return the address of the C structure that predicts this request's drafts, valid until the next call."""
         slot = chain.slot
-        nearly_greedy = chain.policy.nearly_greedy
         return self._draft_source.bind(
-            self._blocks[slot], self._histories[slot].tokens, self._ends[slot], nearly_greedy=nearly_greedy
+            self._blocks[slot], self._histories[slot].tokens, self._ends[slot], nearly_greedy=chain.policy.nearly_greedy
         )

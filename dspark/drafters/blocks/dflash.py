@@ -1,4 +1,4 @@
-"""The kind `dflash`: DFlash and DFlash 2. They are the dense DSpark network without a Markov head, and load like it."""
+"""The `kind.DrafterKind` of DFlash and DFlash 2. They are DSpark networks without a Markov head, and load like one."""
 
 from dspark.drafters.blocks import dspark_checkpoint
 from dspark.drafters.blocks.drafter_layouts import is_dflash
@@ -14,6 +14,7 @@ follow = dspark_checkpoint.follow
 
 
 def claims(where: str) -> bool:
+    """Return whether the config.json of the path or hub name `where` describes a DFlash drafter."""
     try:
         return is_dflash(described(where))
     except ModelConfigError:

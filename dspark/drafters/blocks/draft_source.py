@@ -1,4 +1,4 @@
-"""Presents a packed block drafter to the drafting loop in `native/chain.c`.
+"""Presents a DSpark drafter on the packed (CPU) engine to the drafting loop in `native/chain.c`.
 
 The C structure points at the drafter's Markov head, confidence head and n-gram index, and at one request's inputs.
 """
@@ -31,17 +31,18 @@ class BlockDraftSource:
 
     def __init__(self, network: PackedDrafter, phrases: PhraseIndex) -> None:
         library = native.choice().library
-        assert library is not None  # phrases need it too
+        assert library is not None  # A `PhraseIndex` exists only with the library.
         self._keep_alive = network, phrases
         predict = ctypes.cast(library.dspark_block_predict, ctypes.c_void_p)
         self._native = _Native(NativeDraftSource(predict), heads=network.native_heads)
         self._native.phrases, self._native.phrase_confidence_logit = phrases.addresses()
 
     def bind(self, block: tuple[np.ndarray, np.ndarray], text: array[int], end: int, *, nearly_greedy: bool) -> int:
-        """Point the structure at a request's block and at its text before `end`, and return the structure's address."""
+        """Point the structure at a request's pass outputs (`block`) and text up to `end`. Return its address."""
+        base_logits, hidden = block
         draft_source = self._native
-        draft_source.base_logits = address_of(block[0])
-        draft_source.hidden = address_of(block[1])
+        draft_source.base_logits = address_of(base_logits)
+        draft_source.hidden = address_of(hidden)
         draft_source.text, token_count = text.buffer_info()
         draft_source.text_length = min(token_count, end)
         draft_source.is_sampled = not nearly_greedy

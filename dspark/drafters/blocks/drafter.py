@@ -5,9 +5,9 @@ drafts. DSpark's Markov head then adds a bigram bias for the token that was samp
 logits are finished left to right. Its confidence head estimates whether each draft will be accepted.
 
 As in prompt lookup, the token that followed the last n-gram earlier in the text gets a logit bonus (`history`). The
-bonus is large for a nearly greedy request, and small for a sampled one, which repeats itself less. If the draft
-vocabulary lacks that token, as it does most names, a 3-gram match *forces* it: it is drafted with probability 1. If the
-checkpoint has a corpus of answers (`phrases.py`), a learned rescoring replaces these rules.
+bonus is large for a nearly greedy request, and small for a sampled one, which repeats itself less. The drafter's
+reduced vocabulary may lack that token, as it lacks most names. A 3-gram match then *forces* it: it is drafted with
+probability 1. If the checkpoint has a corpus of answers (`phrases.py`), a learned rescoring replaces these rules.
 
 There is no explicit rollback. The KV entries that a block leaves after the end of the context are overwritten by the
 next committed tokens before they can be read. `dspark.drafters.kind` describes slots, chains and the methods.
@@ -32,17 +32,17 @@ GREEDY_HEAD_WEIGHT = 0.55
 GREEDY_LEAD_WEIGHT = 1.5
 """The coefficients of a logistic fit of acceptance for nearly greedy requests, on held-out texts.
 
-The confidence head is trained for temperature 1 and knows nothing of repetitions. The lead of the best logit over the
-second says more here, so the fit uses both.
+The confidence head is trained for temperature 1 and knows nothing of repetitions. The *lead*, which is the gap between
+the two largest logits, predicts greedy acceptance better, so the fit uses both.
 """
 FORCED_CONFIDENCE_LOGIT = 1.0
 """The log-odds of acceptance for a forced token. About three of four are accepted."""
 
 
 class BlockSlots:
-    """Tracks each slot's context window and text, for the block drafters on both CPUs and GPUs.
+    """Tracks the context window and the text of each slot (running request), for block drafters on CPUs and GPUs.
 
-    The text is kept only if the drafter `favours_repetition`, by a bonus on the logits of repeating tokens.
+    The text is kept only with `favours_repetition`, which turns on the prompt lookup bonus.
     """
 
     stop_below = 0.0
@@ -76,7 +76,7 @@ class BlockSlots:
 class BlockDrafter(BlockSlots):
     """A `HostDrafter` with `slots` contexts of at most `length` tokens.
 
-    `draft_ids` holds the target's token id of each logit. `copy` favours tokens that repeat the text. `phrases` is the
+    `draft_ids` holds the target's token id of each logit. `copy` turns on the prompt lookup bonus. `phrases` is the
     checkpoint's corpus of answers, if it has one.
     """
 
@@ -118,12 +118,15 @@ class BlockDrafter(BlockSlots):
 
     def catch_up(self) -> bool:
         self._contexts.catch_up()
-        for history in self._histories.values() if self._phrases is None else ():
-            history.index()  # index a prompt's n-grams now, and not in its first round
+        if self._phrases is None:
+            for history in self._histories.values():
+                history.index()  # Index a prompt's n-grams now, instead of in its first round.
         return False
 
     def begin(self, chains: Sequence[DraftChain]) -> None:
-        requests = [(one.slot, self._ends[one.slot] - self._starts[one.slot], one.tokens[0]) for one in chains]
+        requests = [
+            (chain.slot, self._ends[chain.slot] - self._starts[chain.slot], chain.tokens[0]) for chain in chains
+        ]
         blocks = self._contexts.blocks(requests, [chain.depth for chain in chains])
         self._blocks = {chain.slot: block for chain, block in zip(chains, blocks, strict=True)}
         for slot, _, anchor in requests:
@@ -137,15 +140,15 @@ class BlockDrafter(BlockSlots):
         block = self._blocks[chain.slot]
         tokens = chain.tokens
         policy = chain.policy
-        head_logit = self._network.confidence_logit(block[1][len(tokens) - 1], tokens[-1])
+        _, hidden = block
+        head_logit = self._network.confidence_logit(hidden[len(tokens) - 1], tokens[-1])
         if self._phrases is not None and (history := self._histories.get(chain.slot)) is not None:
             logits = self._network.draft_logits(block, tokens)
             end = self._ends[chain.slot]
-            return DraftOutput(
-                *self._phrases.rescore(
-                    logits, history.tokens, end, tokens, head_logit or 0.0, nearly_greedy=policy.nearly_greedy
-                )
+            rescored = self._phrases.rescore(
+                logits, history.tokens, end, tokens, head_logit or 0.0, nearly_greedy=policy.nearly_greedy
             )
+            return DraftOutput(*rescored)
         lookup_token, match_length = self._look_up_ngram(chain)
         draft_id = self._draft_id_of.get(lookup_token, -1)
         if match_length == MAX_NGRAM and draft_id < 0 and 0 <= lookup_token < self._network.config.vocab_size:
@@ -154,15 +157,11 @@ class BlockDrafter(BlockSlots):
         top_k = 2 if entries == 1 else entries  # `_greedy_confidence_logit` reads the second best too
         logits = self._network.draft_logits(block, tokens, top_k, draft_id)
         if draft_id >= 0:
-            logits[draft_id] += (GREEDY_REPETITION_BIAS if policy.nearly_greedy else SAMPLED_REPETITION_BIAS)[
-                match_length
-            ]
-        return DraftOutput(
-            logits,
-            _greedy_confidence_logit(head_logit, logits)
-            if policy.nearly_greedy and head_logit is not None
-            else head_logit,
-        )
+            bonuses = GREEDY_REPETITION_BIAS if policy.nearly_greedy else SAMPLED_REPETITION_BIAS
+            logits[draft_id] += bonuses[match_length]
+        if policy.nearly_greedy and head_logit is not None:
+            return DraftOutput(logits, _greedy_confidence_logit(head_logit, logits))
+        return DraftOutput(logits, head_logit)
 
     def _look_up_ngram(self, chain: DraftChain) -> tuple[int, int]:
         """Return the token that last followed the chain's final n-gram and that n-gram's length, or else (-1, 0)."""

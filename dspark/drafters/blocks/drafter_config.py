@@ -5,7 +5,7 @@ Both read hidden states of the target (*taps*), and draft a *block* of tokens in
 *confidence head* that estimates acceptance. `on_torch/drafter.py` has the formulas. `drafter_layouts` first converts
 each trainer's format to the fields of the published `Qwen3DSparkModel` checkpoints, which are the *native layout*.
 
-A wrong guess about a convention does not crash a drafter, but halves its acceptance rate. So anything ambiguous is
+A misread field does not crash a drafter, but can halve its acceptance rate. So anything ambiguous is
 refused with the field's name. Trainers copy the target's whole config and override some fields, so a field that
 `known_fields` does not list only gets a warning.
 
@@ -16,7 +16,7 @@ These are refused too:
 - interleaved RoPE, attention sinks or `attention_value_scale`
 - `log_snr_conditioning`, gated queries, or a `dflash_query_causal` that another field contradicts
 - Gemma's experts or per-layer embeddings
-- a layout that leaves `sample_from_anchor` open
+- a config from which `sample_from_anchor` cannot be inferred
 """
 
 from collections.abc import Mapping
@@ -49,14 +49,14 @@ MAX_BLOCK = 32
 
 
 class ConvolutionConfig(NamedTuple):
-    """The sizes of DFlash 2's convolution. It mixes `rows` positions, and `group` features share a dynamic weight."""
+    """The sizes of DFlash 2's convolution. `rows` is its kernel size, and `group` features share a dynamic weight."""
 
     rows: int
     group: int
 
 
 class SelectorConfig(NamedTuple):
-    """The sizes of DFlash 2's selector, which rescores a position's best `candidates` by a product of this `rank`."""
+    """The sizes of DFlash 2's selector, which rescores a position's top `candidates` with a term of low `rank`."""
 
     rank: int
     candidates: int
@@ -66,10 +66,9 @@ class SelectorConfig(NamedTuple):
 class DrafterConfig:
     """The sizes and conventions of a drafter.
 
-    `target_layer_ids` are the zero-based, increasing indices of the target layers whose outputs are the taps.
-    The embedding is layer -1, and the last layer's output is taken before the final norm.
-    `num_target_layers` is 0 if the checkpoint does not say. `block_size` is the number of drafts in a block, and so the
-    largest depth.
+    `target_layer_ids` are the zero-based, increasing indices of the target layers whose outputs are the taps. The
+    embedding is layer -1, and the last layer's output is taken before the final norm. `num_target_layers` is 0 if the
+    checkpoint does not say. `block_size` is the number of drafts in a block.
 
     `draft_vocab_size` is the number of rows of lm_head and of the Markov head's W2. `vocab_size` is the target's, and
     indexes W1 and the embedding. `markov_rank` is 0 without a Markov head, as in DFlash.
@@ -107,7 +106,7 @@ class DrafterConfig:
     """Whether the window is measured from each position of a block, instead of from the anchor."""
     embedding_scale: float = 1.0
     scales_like_target: bool = False
-    """Whether the target's embedding scale applies, since the config has none and training used the target's module."""
+    """Whether the config states no embedding scale, so that the target's applies, as it did in training."""
     logit_multiplier: float = 1.0
     logit_cap: float | None = None
     convolution: ConvolutionConfig | None = None
@@ -116,7 +115,7 @@ class DrafterConfig:
     """Whether layers are Gemma 4's, with post-norms, normed values, unscaled scores, GELU and an output scale."""
     values_from_keys: bool = False
     reach: int | None = None
-    """The longest context that the drafter was trained for, and its default window. Only `dspark train` states one."""
+    """The trained context length, which is the default draft context window. Only `dspark train` states one."""
 
     def __post_init__(self) -> None:
         check_sizes(num_hidden_layers=self.layers)  # the other sizes are checked by the `DecoderConfig` for RoPE
@@ -180,7 +179,7 @@ class DrafterConfig:
 
     @property
     def tap_size(self) -> int:
-        """The number of features in one tap, which is the target's hidden size."""
+        """The width of one tap, which is the target's hidden size."""
         return self.target_hidden_size or self.hidden_size
 
     @property
@@ -194,7 +193,7 @@ class DrafterConfig:
         return max(self.windows) if self.windows and all(self.windows) else None
 
     @property
-    def qwen_arithmetic(self) -> bool:
+    def is_plain_qwen3(self) -> bool:
         """Whether layers, embedding and base logits are Qwen3's, without any addition."""
         scaled = self.embedding_scale != 1 or self.logit_multiplier != 1 or self.logit_cap
         return not (scaled or self.gemma or self.convolution or self.selector)
@@ -202,7 +201,7 @@ class DrafterConfig:
     def check_trainable(self, purpose: str) -> None:
         """Raise ModelConfigError, naming the field, for a feature that can be served but that `dspark train` lacks."""
         for name, is_unsupported in (
-            ("architectures", not self.qwen_arithmetic),
+            ("architectures", not self.is_plain_qwen3),
             ("markov_rank", not self.markov_rank),
             ("markov_head_type", self.markov_head != "vanilla"),
             ("window_slides", self.windows and self.window_slides),
@@ -249,7 +248,7 @@ class DrafterConfig:
             "target_layer_ids": list(self.target_layer_ids),
             "mask_token_id": self.mask_token_id,
             "block_size": self.block_rows,
-            "num_anchors": 512,  # of DeepSpec's training; its loader insists on the field
+            "num_anchors": 512,  # a training setting of DeepSpec, whose loader requires the field
             "sample_from_anchor": self.first_row == 0,
             "markov_rank": self.markov_rank,
             "markov_head_type": "vanilla",
@@ -288,7 +287,7 @@ class DrafterConfig:
                     f"the drafter's {name} is {drafter_value}, the target's is {target_value}: "
                     "use a drafter trained for this target"
                 )
-        replace(self, num_target_layers=target.layers)  # checks the taps
+        replace(self, num_target_layers=target.layers)  # `__post_init__` checks the taps against this depth.
 
 
 _SUPPORTED_VALUES = {
@@ -330,9 +329,8 @@ def from_json(raw: Mapping[str, Any]) -> DrafterConfig:
         fields = native_fields(raw)
         architecture = (fields.get("architectures") or [""])[0]
         supported_scales = _SCALE_FIELDS if architecture in (DFLASH, DFLASH2, GEMMA4) else ()
-        for name, value in (
-            _SUPPORTED_VALUES | _SUPPORTED_IN_GEMMA if architecture == GEMMA4 else _SUPPORTED_VALUES
-        ).items():
+        supported_values = _SUPPORTED_VALUES | _SUPPORTED_IN_GEMMA if architecture == GEMMA4 else _SUPPORTED_VALUES
+        for name, value in supported_values.items():
             if name not in supported_scales and fields.get(name) not in (None, value):
                 remedy = "use one without it" if value is None else f"only {value!r} is"
                 raise ModelConfigError(f"{name} {fields[name]!r} is not supported in a drafter: {remedy}")
@@ -401,9 +399,8 @@ def _with_attention(config: DrafterConfig, raw: Mapping[str, Any]) -> DrafterCon
     """
     layer_types = raw.get("layer_types") or []
     sliding_layers = tuple(layer for layer, layer_type in enumerate(layer_types) if layer_type == "sliding_attention")
-    if set(layer_types) - {"full_attention", "sliding_attention"} or (
-        sliding_layers and len(layer_types) != config.layers
-    ):
+    unknown_types = set(layer_types) - {"full_attention", "sliding_attention"}
+    if unknown_types or (sliding_layers and len(layer_types) != config.layers):
         raise ModelConfigError(f"layer_types must say full_attention or sliding_attention for {config.layers} layers")
     if sliding_layers:
         window = int(positive(raw, "sliding_window"))

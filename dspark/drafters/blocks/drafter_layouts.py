@@ -3,21 +3,18 @@
 DSpark and DFlash drafters read the target's hidden states (*taps*), and draft a *block* of tokens that starts at the
 last committed token (the *anchor*). Speculators, SpecForge, DeepSpec, TorchSpec and Z Lab's code train them.
 
-A new *layout* (format) is a function and a line in `LAYOUTS` or `_ARCHITECTURES`. Tensors have the same names in all.
+To add a *layout* (format), write a converter and list it in `LAYOUTS` or `_ARCHITECTURES`. Tensor names never differ.
 
-A wrong reading would only show as low acceptance. These are the rules:
+A misread field causes no error, only a low acceptance rate. So these are the exact rules:
 
-- Native: `is_causal`, rotary scaling and `target_hidden_size` are obeyed. An `rnn` head needs `sample_from_anchor:
-  true`. A `sliding_attention` layer sees `sliding_window` positions before the anchor, and is causal unless the config
-  says otherwise. `DSparkDraftModel` is another name for this layout if `model_type` is `qwen3`.
+- Native: a `sliding_attention` layer sees `sliding_window` positions before the anchor, and is causal unless
+  `is_causal` says otherwise. `DSparkDraftModel` is another name for this layout if `model_type` is `qwen3`.
 - Speculators: layer ids are one higher, and the tensor `d2t` maps draft ids to the target's. A missing
-  `sample_from_anchor`, which says whether the anchor's position makes a draft, is inferred from
-  `speculative_tokens`.
+  `sample_from_anchor` (whether the anchor's position makes a draft) is inferred from `speculative_tokens`.
 - SpecForge: the fields are inside `dflash_config`, and `use_swa` means what it does for DFlash.
 - DFlash: the fields of `dflash_config` override top-level fields. A window slides with each position, and `use_swa`
   gives every layer a window. `input_embedding_scale`, `output_multiplier` and `final_logit_softcapping` are obeyed.
-  Without `input_embedding_scale`, an embedding that Z Lab's layout borrows from a Gemma gets Gemma's factor, the square
-  root of its width.
+  Without `input_embedding_scale`, an embedding that is taken from a Gemma target is scaled by sqrt(hidden_size).
 - Gemma 4: it has the sizes and the rotation of Gemma's full attention, and the Markov bias is added after the soft cap,
   as in DeepSpec. Outside Gemma, `partial_rotary_factor` is ignored, as in DeepSpec.
 
@@ -81,7 +78,7 @@ def _with_query_causality(raw: Fields) -> Fields:
     causality_fields = [
         (name, section[name]) for name in names for section in sections if section.get(name) is not None
     ]
-    (_, is_causal), *other_fields = causality_fields
+    (_, is_causal), *other_fields = causality_fields  # The first is `dflash_query_causal`.
     if not isinstance(is_causal, bool):
         raise ModelConfigError(f"dflash_query_causal must be true or false, it is {is_causal!r}")
     for name, value in other_fields:
@@ -97,7 +94,7 @@ def _convert_speculators(raw: Fields) -> Fields:
         raw = {**_NO_HEADS, **raw, "architectures": [DFLASH2 if model_type == "dflash2" else DFLASH]}
     fields = {**_DEFAULTS, **raw["transformer_layer_config"], **raw}
     fields["head_dim"] = fields.get("head_dim") or fields["hidden_size"] // fields["num_attention_heads"]
-    # Here layer i means "after i layers".
+    # Speculators' layer i is the hidden state after i layers, which is the output of layer i - 1.
     fields["target_layer_ids"] = [layer - 1 for layer in raw["aux_hidden_state_layer_ids"]]
     if raw.get("sample_from_anchor") is None:
         fields["sample_from_anchor"] = _drafts_from_anchor(raw)
@@ -157,9 +154,8 @@ def _convert_dflash(raw: Fields) -> Fields:
         fields["is_causal"] = dflash_config.get("causal")
     fields["scales_like_target"] = fields.get("input_embedding_scale") is None
     if fields.get("target_layer_ids") is None:
-        fields["target_layer_ids"] = _default_tap_layers(
-            integer(raw, "num_target_layers"), integer(raw, "num_hidden_layers")
-        )
+        target_layers = integer(raw, "num_target_layers")
+        fields["target_layer_ids"] = _default_tap_layers(target_layers, integer(raw, "num_hidden_layers"))
     return _with_nested_windows(fields, dflash_config)
 
 

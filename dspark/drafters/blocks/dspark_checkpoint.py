@@ -1,8 +1,8 @@
 """The drafter kind `dspark`: a safetensors checkpoint of a dense DSpark drafter, from any training tool.
 
 Such a drafter reads the target's hidden states (*taps*), and computes a whole block of drafts in one pass. This module
-implements `kind.DrafterKind`, which describes the methods. It recognises a checkpoint, describes it to the *verifier*
-(the server), and loads it in a *worker* (the drafting process). HELLO is the handshake between the two.
+implements `kind.DrafterKind`, which describes the methods. It recognises a checkpoint, describes it to the verifier,
+and loads it in a worker. HELLO is the handshake between the two, and `where` is a drafter's path or hub name.
 """
 
 import math
@@ -43,7 +43,7 @@ class CheckpointSpec:
 
     @property
     def default_support(self) -> int | None:
-        """The size of the smallest draft distribution that holds all candidates of DFlash 2's selector, or None."""
+        """The smallest top-k of the wire protocol that holds all candidates of DFlash 2's selector, or None."""
         selector = self.network.selector
         return next((width for width in (16, 32, 64, 256) if selector and selector.candidates <= width), None)
 
@@ -76,7 +76,7 @@ class CheckpointSpec:
         return self.network.max_context
 
     def footprint(self, options: ModelEngineOptions) -> Footprint:
-        """Return a worker's memory. Packed weights are assumed to have 16 bits, although compact ones have fewer."""
+        """Return a worker's memory. Weights count as 16 bits unless in fp32, although quantised ones have fewer."""
         config = self.network
         value_bytes = 4 if options.dtype == "fp32" else 2
         parameter_count = sum(map(math.prod, drafter_shapes(config).values())) + config.vocab_size * config.hidden_size
@@ -87,9 +87,9 @@ class CheckpointSpec:
             weight_bytes=value_bytes * parameter_count,
             position_bytes=position_bytes if config.tail is None else 0,
             slot_bytes=position_bytes * (config.tail or 0),
-            table_bytes=0 if config.tail is None else 8 * config.head_dim,
+            table_bytes=0 if config.tail is None else 8 * config.head_dim,  # RoPE's cosines and sines, in fp32
             cache_grows=options.packed,
-            # sliding-window layers use ring buffers instead
+            # With a sliding window (`tail`), each slot has a ring buffer instead of a share of the pool.
             has_kv_pool=is_packed and options.ranks == 1 and config.tail is None,
             on_gpu=options.device != "cpu",
         )
@@ -108,7 +108,7 @@ class CheckpointSpec:
         )
 
     def weights_digest(self, whole_files: bool) -> str:
-        """Return the digest that tensor-parallel ranks compare. Two checkpoints may declare the same name for HELLO."""
+        """Return the digest that tensor-parallel ranks compare. Two checkpoints may have one identity in HELLO."""
         self.download()
         return file_digest(StoredDrafter(self.location).files, whole_files)
 

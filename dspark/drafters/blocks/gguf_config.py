@@ -32,7 +32,7 @@ from dspark.models.files.stored_tensor import as_floats
 PREFIX = "dflash."
 FREQUENCY_DIVISORS = "rope_freqs.weight"
 DRAFT_IDS = "d2t"
-"""The tensor ("draft to target") with the target's id of each draft id. In safetensors, it has their differences."""
+"""The tensor ("draft to target") with the target's id of each draft id. In safetensors, it holds offsets instead."""
 _DEFAULT_BLOCK_ROWS = 16
 _DEFAULT_ROPE_THETA = 10_000.0
 _UNSUPPORTED_KEYS = (
@@ -65,9 +65,9 @@ def _read_sizes(
         "block_size": _DEFAULT_BLOCK_ROWS,
         **metadata,
     }
-    markov_rank = _row_length(container, "markov_w1.weight")
+    markov_rank = _last_dimension(container, "markov_w1.weight")
     first_row = 0 if markov_rank and metadata.get("sample_from_anchor", True) else 1
-    confidence_inputs = _row_length(container, "conf_proj.weight")
+    confidence_inputs = _last_dimension(container, "conf_proj.weight")
     return DrafterConfig(
         hidden_size=hidden_size,
         layers=integer(metadata, "block_count"),
@@ -76,7 +76,7 @@ def _read_sizes(
         head_dim=integer(metadata, "attention.key_length"),
         intermediate_size=integer(metadata, "feed_forward_length"),
         vocab_size=vocab_size,
-        draft_vocab_size=_row_length(container, DRAFT_IDS) or vocab_size,
+        draft_vocab_size=_last_dimension(container, DRAFT_IDS) or vocab_size,
         rms_eps=positive(metadata, "attention.layer_norm_rms_epsilon"),
         rope_theta=positive(metadata, "rope.freq_base", _DEFAULT_ROPE_THETA),
         max_context=integer(metadata, "context_length"),
@@ -91,7 +91,7 @@ def _read_sizes(
     )
 
 
-def _row_length(container: GgufContainer, name: str) -> int:
+def _last_dimension(container: GgufContainer, name: str) -> int:
     """Return the size of a tensor's last dimension, or 0 if the file lacks the tensor."""
     return int(container.tensors[name].shape[0]) if name in container.tensors else 0
 
@@ -114,7 +114,7 @@ def _with_additions(config: DrafterConfig, container: GgufContainer, metadata: M
         logit_multiplier=read_scale("logit_scale") or 1.0,
         logit_cap=read_scale("final_logit_softcapping"),
         gemma=is_gemma,
-        values_from_keys=is_gemma,  # the converter takes no other Gemma
+        values_from_keys=is_gemma,  # llama.cpp converts only Gemma drafters without a V projection.
     )
     if config.markov_rank or "selector_hidden.weight" not in container.tensors:
         return config
@@ -126,7 +126,7 @@ def _with_additions(config: DrafterConfig, container: GgufContainer, metadata: M
 
 
 def _check_supported(config: DrafterConfig, container: GgufContainer, metadata: Metadata) -> None:
-    """Refuse a key that asks for other arithmetic than the config's."""
+    """Raise ModelConfigError for metadata that would change the computation in a way that `config` cannot express."""
     if hadamard.is_rotated(container):
         raise ModelConfigError("a Hadamard rotation of the drafter's own matrices is not supported")
     for key in _UNSUPPORTED_KEYS:

@@ -62,7 +62,7 @@ _GEMMA_LAYER_NAMES = _LAYER_NAMES | {
     "layer_scalar": "layer_output_scale.weight",
 }
 _UNUSED_SCALES = (".input_scale", ".k_scale", ".v_scale")
-"""The suffixes of scales for quantising activations and the KV cache, which dspark does not do in this way."""
+"""The suffixes of static scales for activations and the KV cache, which dspark does not use."""
 
 
 class _TensorSource(NamedTuple):
@@ -109,14 +109,14 @@ class GgufDrafter(StoredDrafter):
 
     def _read_tensor(self, source: _TensorSource) -> StoredTensor:
         tensor = self._container.stored(source.name)
-        if len(source.shape) != 2 or source.shape[0] == 1:  # it is small, and may have lost a dimension
+        if len(source.shape) != 2 or source.shape[0] == 1:  # The GGUF may store it with fewer dimensions.
             return from_floats(as_floats(tensor).reshape(source.shape))
-        if (scale_name := self._scale_of(source.name)) is None:
+        if (scale_name := self._find_scale_name(source.name)) is None:
             return tensor
         factor = as_floats(self._container.stored(scale_name)).item()
         return replace(tensor, factors=np.full(source.shape[0], factor, np.float32))
 
-    def _scale_of(self, matrix_name: str) -> str | None:
+    def _find_scale_name(self, matrix_name: str) -> str | None:
         """Return the name of the single factor that goes with a matrix in NVFP4, if it has one."""
         tensors = self._container.tensors
         scale_name = matrix_name.removesuffix("weight") + "scale"
@@ -135,7 +135,7 @@ class GgufDrafter(StoredDrafter):
                     f"{name} has shape {stored_shape}, and the metadata implies {shape}: fetch the drafter again"
                 )
             check_format(name, int(tensors[name].tensor_type))
-            known_names |= {name, self._scale_of(name) or name}
+            known_names |= {name, self._find_scale_name(name) or name}
         for name in tensors:
             if name not in known_names and not name.endswith(_UNUSED_SCALES):
                 raise ModelConfigError(f"the tensor {name} is not supported")
@@ -153,7 +153,7 @@ def gguf_name(name: str, config: DrafterConfig) -> str:
 
 
 def _list_sources(config: DrafterConfig, container: GgufContainer) -> dict[str, _TensorSource]:
-    """Return the tensors that the file must have, by the checkpoint's names. The target lends the rest."""
+    """Return the tensors that the file must have, by the checkpoint's names. The rest come from the target."""
     required_shapes = shapes.drafter_shapes(config)
     if _TOP_LEVEL_NAMES[EMBED] in container.tensors:
         required_shapes[EMBED] = (config.vocab_size, config.hidden_size)

@@ -1,4 +1,4 @@
-"""Determines a drafter checkpoint's identity in HELLO, the handshake of the server (verifier) with a drafting worker.
+"""Determines a drafter checkpoint's identity in HELLO, the handshake between a verifier and a worker.
 
 By default the identity consists of digests of the weights and of the draft vocabulary. The field `handshake` in
 config.json overrides it, so that a retrained checkpoint can serve verifiers that expect its predecessor.
@@ -19,12 +19,13 @@ from dspark.targets.identity import token_map_hash
 from dspark_proto.limits import TEXT_BYTES_MAX
 
 FIELD = "handshake"
-_NAME = re.compile(f"[ -~]{{1,{TEXT_BYTES_MAX}}}"), f"1 to {TEXT_BYTES_MAX} printable ASCII characters"
+_NAME_RULE = re.compile(f"[ -~]{{1,{TEXT_BYTES_MAX}}}"), f"1 to {TEXT_BYTES_MAX} printable ASCII characters"
 _HASH_RULE = re.compile("[0-9a-f]{64}"), "64 hex digits"
+"""Each rule is a pattern, and its description for an error message."""
 
 _SHIPPED_DIRECTORY = Path(__file__).parents[2] / "checkpoints" / "smollm2-360m-instruct"
 _DIGEST_SHIPPED_WITHOUT_FIELD = "da344beba312f72aaff268c88f156c6fc9a1f27ff8895c74a8302a3ab0679279"
-"""The digest of the drafter that shipped in release 0.3.0, whose name stood in the code instead of in the field."""
+"""The digest of release 0.3.0's shipped drafter, whose config.json lacks `FIELD`. It takes its successor's name."""
 
 
 class HandshakeName(NamedTuple):
@@ -37,17 +38,18 @@ class HandshakeName(NamedTuple):
 def handshake_name(stored: StoredDrafter, whole_files: bool) -> HandshakeName:
     """Return the checkpoint's name in HELLO. Raises ModelConfigError, which names the file and the field.
 
-    With `whole_files`, the operator asks for identical bytes. A declared name then applies only to the weights whose
-    digest is listed with it.
+    With `whole_files`, the digest covers every byte of the files. A declared name then applies only if the field lists
+    it for that digest.
     """
     digest = file_digest(stored.files, whole_files)
     declared = _read_declared_name(stored.directory)
     if declared is None and file_digest(stored.files) == _DIGEST_SHIPPED_WITHOUT_FIELD:
         declared = _read_declared_name(_SHIPPED_DIRECTORY)
-    name = declared and (declared["whole_files"].get(digest) if whole_files else declared["draft_identity"])
-    if not declared or not name:
-        return HandshakeName(digest, token_map_hash(stored.draft_ids))
-    return HandshakeName(name, bytes.fromhex(declared["token_map_hash"]))
+    if declared is not None:
+        name = declared["whole_files"].get(digest) if whole_files else declared["draft_identity"]
+        if name:
+            return HandshakeName(name, bytes.fromhex(declared["token_map_hash"]))
+    return HandshakeName(digest, token_map_hash(stored.draft_ids))
 
 
 def _read_declared_name(directory: Path) -> dict[str, Any] | None:
@@ -61,9 +63,9 @@ def _read_declared_name(directory: Path) -> dict[str, Any] | None:
             "and may have an object whole_files"
         )
     for key, value, (pattern, description) in (
-        ("draft_identity", declared["draft_identity"], _NAME),
+        ("draft_identity", declared["draft_identity"], _NAME_RULE),
         ("token_map_hash", declared["token_map_hash"], _HASH_RULE),
-        *(("whole_files", name, _NAME) for name in declared["whole_files"].values()),
+        *(("whole_files", name, _NAME_RULE) for name in declared["whole_files"].values()),
     ):
         if not (isinstance(value, str) and pattern.fullmatch(value)):
             raise ModelConfigError(f"{file}: {FIELD}.{key} has {value!r:.100}: give {description}")

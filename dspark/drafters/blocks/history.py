@@ -1,8 +1,8 @@
 """A request's tokens with an n-gram index, for prompt lookup inside a DSpark or DFlash drafter.
 
 Texts repeat names, list items and phrases of the question, and small models loop at temperature 0. A drafter of two
-layers learns to copy badly, while a hash table does it almost for free. `drafter` raises the logit of the token that
-followed the last n-gram before. The draft distribution is formed after that, so the output stays exact.
+layers learns to copy badly, while a hash table does it almost for free. `drafter.py` raises the logit of the token that
+followed the last n-gram earlier in the text. The draft distribution is formed after that, so the output stays exact.
 
 The index depends only on committed tokens, and its memory is bounded by the text's length. Positions that the worker
 never received, because rounds ran without it, hold `UNKNOWN`, and no match crosses them.
@@ -14,14 +14,14 @@ from collections.abc import Sequence
 UNKNOWN = -1
 MAX_NGRAM = 3
 """The longest n-gram that is matched. The shortest has two tokens, since almost anything may follow one token."""
-INDEXED = 32768
+MAX_INDEXED_TOKENS = 32768
 """The number of last tokens whose n-grams are indexed. It bounds the time that indexing a long prompt takes."""
 
 
 class TokenHistory:
     """The committed tokens, and the latest continuation of every 2-gram and 3-gram.
 
-    N-grams are indexed on demand: a drafter that searches `tokens` itself never pays for it.
+    N-grams are indexed on demand, because a drafter that searches `tokens` itself needs no index.
     """
 
     def __init__(self) -> None:
@@ -38,7 +38,7 @@ class TokenHistory:
     def index(self) -> None:
         """Index the n-grams that have been recorded since the last call."""
         tokens = self.tokens
-        for position in range(max(self._indexed_length, len(tokens) - INDEXED), len(tokens)):
+        for position in range(max(self._indexed_length, len(tokens) - MAX_INDEXED_TOKENS), len(tokens)):
             for length in range(2, min(MAX_NGRAM, position) + 1):
                 ngram = tuple(tokens[position - length : position])
                 if UNKNOWN not in (*ngram, tokens[position]):
@@ -59,6 +59,6 @@ class TokenHistory:
         for length in range(MAX_NGRAM, 1, -1):
             if len(text) >= length:
                 position = self._continuation_positions.get(tuple(text[-length:]))
-                if position is not None and position >= len(self.tokens) - INDEXED:
+                if position is not None and position >= len(self.tokens) - MAX_INDEXED_TOKENS:
                     return self.tokens[position], length
         return None

@@ -1,9 +1,8 @@
-"""Finds the fields of a DSpark or DFlash config.json that dspark neither obeys nor knows to be without effect.
+"""Finds the unknown fields of a DSpark or DFlash config.json, which dspark neither implements nor knows to be harmless.
 
-Such a field gets a warning, because ignoring it could silently lower the acceptance rate.
-
-It also looks inside `dflash_config`, `transformer_layer_config` and the rotary parameters. A field that is null, a
-setting of training, and a field that trainers copy from a Qwen or Gemma target cause no warning.
+Such a field gets a warning, because ignoring it could silently lower the acceptance rate. The search also looks inside
+`dflash_config`, `transformer_layer_config` and the rotary parameters. A field that is null, a setting of training, and
+a field that trainers copy from a Qwen or Gemma target cause no warning.
 """
 
 from collections.abc import Collection, Mapping
@@ -16,7 +15,7 @@ def _names(text: str) -> frozenset[str]:
     return frozenset(text.split())
 
 
-_OBEYED_FIELDS = _names(
+_IMPLEMENTED_FIELDS = _names(
     """
     attention_k_eq_v aux_hidden_state_layer_ids block_size confidence_head_with_markov conv_group_size conv_kernel_size
     dflash_config dflash_query_causal draft_vocab_size enable_confidence_head global_head_dim handshake head_dim
@@ -28,7 +27,7 @@ _OBEYED_FIELDS = _names(
     transformer_layer_config vocab_size
     """
 )
-_OBEYED_DFLASH_FIELDS = _names("causal swa_window_size use_swa")
+_IMPLEMENTED_DFLASH_FIELDS = _names("causal swa_window_size use_swa")
 _TRAINING_FIELDS = _names(
     """
     confidence_head_alpha loss_decay_gamma max_anchors max_log_snr min_log_snr num_anchors speculators_version
@@ -63,7 +62,7 @@ _ROPE_FIELDS = _names(
 
 def ignored_fields(raw: Mapping[str, Any], checked: Collection[str]) -> list[str]:
     """Return the path of each unknown field, like `dflash_config.NAME`. The caller enforces the fields in `checked`."""
-    known = BOOKKEEPING_FIELDS.union(_OBEYED_FIELDS, _TRAINING_FIELDS, _REDUNDANT_FIELDS, _TARGET_FIELDS, checked)
+    known = BOOKKEEPING_FIELDS.union(_IMPLEMENTED_FIELDS, _TRAINING_FIELDS, _REDUNDANT_FIELDS, _TARGET_FIELDS, checked)
     if "transformer_layer_config" in raw:
         known |= {"sliding_window_non_causal"}
     return _ignored_in(raw, known)
@@ -76,7 +75,7 @@ def _ignored_in(fields: Mapping[str, Any], known_fields: frozenset[str]) -> list
         ignored_names.append("use_sliding_window")
     for section, known_section_fields in (
         ("transformer_layer_config", known_fields),
-        ("dflash_config", known_fields | _OBEYED_DFLASH_FIELDS),
+        ("dflash_config", known_fields | _IMPLEMENTED_DFLASH_FIELDS),
         ("rope_parameters", _ROPE_FIELDS),
         ("rope_scaling", _ROPE_FIELDS),
         ("full_attention", _ROPE_FIELDS),

@@ -39,20 +39,16 @@ def lead(
 ) -> Drafter:
     """Build the drafter of a worker's only rank, or of its leader.
 
-    `network` is this rank's shard, and `unsharded_sizes` describes the whole network. `directory` is searched
-    for phrases.
+    `network` is this rank's shard. `directory` is the checkpoint's folder, which may hold phrases.
     """
-    phrase_index = (
-        _load_phrases(directory, draft_ids, unsharded_sizes.vocab_size, loading)
-        if directory and loading.favour_repetition
-        else None
-    )
+    phrase_index = None
+    if directory and loading.favour_repetition:
+        phrase_index = _load_phrases(directory, draft_ids, unsharded_sizes.vocab_size, loading)
     if loading.device != "cpu":
         from dspark.drafters.blocks.on_device.block_drafter import DeviceBlockDrafter
 
-        return DeviceBlockDrafter(
-            _build_device_steps(network, unsharded_sizes, draft_ids, loading), draft_ids, loading.length
-        )
+        steps = _build_device_steps(network, unsharded_sizes, draft_ids, loading)
+        return DeviceBlockDrafter(steps, draft_ids, loading.length)
     if loading.group is not None:
         network = ShardedNetwork(loading.group, network, unsharded_sizes)
     if phrase_index is not None and isinstance(network, PackedDrafter) and network.native_heads is not None:
@@ -79,14 +75,13 @@ def follow(
 def _load_phrases(
     directory: Path, draft_ids: NDArray[np.int32], vocab: int, loading: LoadSettings
 ) -> phrases.PhraseIndex | None:
+    """Index the checkpoint's phrases, or return None if it has none or this worker cannot use them."""
     obstacle = phrases.obstacle() if loading.device == "cpu" else "only a worker on a CPU looks them up"
     if obstacle is None:
         loaded_phrases = phrases.read(directory, vocab)
-        return (
-            phrases.PhraseIndex(loaded_phrases, draft_ids, vocab, may_cache=phrases.is_shipped(directory))
-            if loaded_phrases
-            else None
-        )
+        if loaded_phrases is None:
+            return None
+        return phrases.PhraseIndex(loaded_phrases, draft_ids, vocab, may_cache=phrases.is_shipped(directory))
     if (directory / PHRASES).is_file():
         logger.info("the drafter's phrases are left out, so fewer drafts will be accepted: %s", obstacle)
     return None
@@ -95,7 +90,7 @@ def _load_phrases(
 def _build_device_steps(
     network: BlockNetwork, unsharded_sizes: BlockSizes, draft_ids: NDArray[np.int32], loading: LoadSettings
 ) -> BlockSteps:
-    """Build the steps for a GPU. The imports are local so that a worker on a CPU does not load torch."""
+    """Build the GPU side of the drafter. The imports are local so that a worker on a CPU does not load torch."""
     from dspark.drafters.blocks.on_device.block_steps import MAX_SEARCHED_TOKENS, BlockSteps
     from dspark.drafters.blocks.on_device.sharded_steps import ShardedSteps
     from dspark.drafters.blocks.on_torch.block_network import TorchBlockNetwork

@@ -1,7 +1,7 @@
 """The interface between a `BlockDrafter` and its network, on any engine.
 
-The target's hidden states (taps) of committed tokens go in. For each request one block comes out, with the outputs at
-all its draft positions. These may be arrays of any type, because they are only handed back to the network.
+The network's input is the target's hidden states (taps) of the committed tokens. One pass gives each request a *block*:
+the outputs at all its draft positions. Those may be arrays of any type, because only the network reads them.
 """
 
 from collections.abc import Sequence
@@ -34,12 +34,15 @@ class BlockNetwork(Protocol):
     @property
     def config(self) -> BlockSizes: ...
 
-    def new_contexts(self, slots: int, length: int) -> DrafterKvCache: ...
+    def new_contexts(self, slots: int, length: int) -> DrafterKvCache:
+        """Allocate the KV cache for `slots` requests of at most `length` tokens."""
+        ...
 
-    def draft_logits(self, block: Block, previous: Sequence[int], best: int = 0, also: int = -1) -> Logits:
-        """Return the logits after `previous`, the last committed token and the drafts so far. They may be modified.
+    def draft_logits(self, block: Block, previous: Sequence[int], top_k: int = 0, extra_draft_id: int = -1) -> Logits:
+        """Return the next logits. `previous` is the last committed token and the drafts so far.
 
-        The caller reads only the `best` largest logits (0 for all) and that of the id `also`. Others may be -inf.
+        The caller may modify the result. It reads only the `top_k` largest logits (0 for all) and the logit of
+        `extra_draft_id` (-1 for none), so all others may be -inf.
         """
         ...
 

@@ -5,7 +5,7 @@ into KV entries, computes all draft positions (a block) in one pass, and applies
 selector for each draft.
 
 Matrices in floats are quantised to 8 bits while they load. That changes the acceptance rate a little, but not
-the output, because the verifier receives the very distribution that each draft was sampled from.
+the output, because the verifier receives the distribution that each draft was actually sampled from.
 
 A *slot* is one request's part of the KV cache. *Base logits* are the pass's logits, before the Markov head's bias.
 """
@@ -41,8 +41,8 @@ _MARKOV_OUT = "markov_head.markov_w2.weight"
 _CONFIDENCE_TENSOR_NAMES = ("confidence_head.proj.weight", "confidence_head.proj.bias")
 _INT8_INPUT_MATRICES = frozenset({"q", "k", "v", "out", "gate", "up", "down", "head"})
 """The matrices whose input activations may have 8 bits."""
-WAITING_PROMPT_ROWS = 256
-"""The capacity for one chunk of a prompt's taps, in addition to a round's taps of every request."""
+BUFFERED_PROMPT_ROWS = 256
+"""The prompt tokens whose taps `PackedContexts` can buffer, in addition to one round's taps of every request."""
 
 
 def is_supported(config: DrafterConfig) -> bool:
@@ -111,7 +111,7 @@ class PackedDrafter:
         self.native_heads = (
             self._markov.with_confidence(*self._confidence) if self._markov and self._confidence else None
         )
-        self._network.forget_file()
+        self._network.forget_file()  # All weights are packed now.
 
     def new_contexts(self, slots: int, length: int) -> PackedContexts:
         """Allocate the KV cache for `slots` contexts of `length` tokens."""
@@ -142,16 +142,17 @@ class PackedDrafter:
         return [(result.logits[part], result.hidden[part]) for part in parts]
 
     def draft_logits(
-        self, block: tuple[np.ndarray, np.ndarray], previous: Sequence[int], best: int = 0, also: int = -1
+        self, block: tuple[np.ndarray, np.ndarray], previous: Sequence[int], top_k: int = 0, extra_draft_id: int = -1
     ) -> np.ndarray:
-        """Return the logits after the tokens `previous`: the base logits, as Markov head or selector change them.
+        """Return the logits after the tokens `previous`: the base logits, adjusted by the Markov head or the selector.
 
-        `block` is one result of `blocks`. `best` and `also` matter only to a sharded network, and are ignored here.
+        `block` is one result of `blocks`. Only a sharded network uses `top_k` and `extra_draft_id`.
         """
         row = len(previous) - 1
-        base: np.ndarray = block[0][row]
+        base_logits, hidden = block
+        base: np.ndarray = base_logits[row]
         if self._selector is not None:
-            return self._selector.logits(base, block[1][row], previous[-1])
+            return self._selector.logits(base, hidden[row], previous[-1])
         if self._markov is None:
             return base.copy()  # the caller writes to it
         return self._markov.logits(base, previous[-1])
@@ -178,7 +179,7 @@ class _MarkovHead:
         self._row.take(weight.in_features)
         self._logits = out.take(padded(weight.out_features))[: weight.out_features]
         self._padded_shape = (padded(weight.out_features),)
-        self._work = step_library.MatmulArgs(weight, self._row.address, out.address, out.address, rows=1)
+        self._matmul_args = step_library.MatmulArgs(weight, self._row.address, out.address, out.address, rows=1)
         """The arguments of the matmul with W2, whose output `y` is `_logits`."""
 
     def logits(self, base: np.ndarray, previous: int) -> np.ndarray:
@@ -189,19 +190,19 @@ class _MarkovHead:
             base_address = address_of(base)
         else:
             self._logits[:] = base
-            base_address = self._work.y
+            base_address = self._matmul_args.y
         # The threads are still awake from the previous call, and each finds its share of W2 in its core's cache.
         markov = self._panels.native.dspark_step_markov
         code = self._panels.code
-        while scratch_bytes := markov(code, self._table, previous, base_address, self._work, self._threads):
-            self._scratch.lend(self._work, scratch_bytes)
+        while scratch_bytes := markov(code, self._table, previous, base_address, self._matmul_args, self._threads):
+            self._scratch.lend(self._matmul_args, scratch_bytes)
         return self._logits
 
     def with_confidence(self, hidden_weights: np.ndarray, token_biases: np.ndarray) -> NativeHeads:
         """Return both heads for C. The result is valid as long as this object and the two arrays live."""
-        self.logits(np.zeros_like(self._logits), 0)  # the first call gives the product its scratch
+        self.logits(np.zeros_like(self._logits), 0)  # The first call allocates the matmul's scratch memory.
         markov = ctypes.cast(self._panels.native.dspark_step_markov, ctypes.c_void_p)
-        addresses = ctypes.addressof(self._table), ctypes.addressof(self._work), self._work.y
+        addresses = ctypes.addressof(self._table), ctypes.addressof(self._matmul_args), self._matmul_args.y
         sizes = self._panels.code, self._threads, len(hidden_weights), *self._padded_shape
         return NativeHeads(markov, *addresses, address_of(hidden_weights), address_of(token_biases), *sizes)
 
@@ -214,11 +215,10 @@ def _fold_confidence_head(
         return None
     weight, bias = (as_floats(stored[name]).reshape(-1) for name in _CONFIDENCE_TENSOR_NAMES)
     hidden_weights, markov_weights = np.split(weight, [config.hidden_size])
-    token_biases = (
-        as_floats(stored[_MARKOV_IN]) @ markov_weights
-        if len(markov_weights)
-        else np.zeros(config.vocab_size, np.float32)
-    )
+    if len(markov_weights):
+        token_biases = as_floats(stored[_MARKOV_IN]) @ markov_weights
+    else:
+        token_biases = np.zeros(config.vocab_size, np.float32)
     # In float64 it does not matter that C and numpy add in different orders.
     return hidden_weights.astype(np.float64), token_biases + bias[0]
 
@@ -226,15 +226,14 @@ def _fold_confidence_head(
 class PackedContexts:
     """The drafter's KV cache, with `length` positions for each slot.
 
-    New taps wait in a buffer for `blocks` or `catch_up`, as far as they fit. The weights that turn taps into keys
-    and values are then read once for all requests.
+    New taps are buffered until `blocks` or `catch_up`, so that one pass computes the KV entries of all requests.
     """
 
     def __init__(self, drafter: PackedDrafter, cache: BlockCache, length: int) -> None:
         self._drafter = drafter
         self._cache = cache
         self._length = length
-        rows = cache.slots * (drafter.config.block_rows + 1) + WAITING_PROMPT_ROWS
+        rows = cache.slots * (drafter.config.block_rows + 1) + BUFFERED_PROMPT_ROWS
         self._taps = np.empty((rows, drafter.config.tap_width), np.uint16)
         self._pending: dict[int, tuple[int, int, int]] = {}
         """The (slot, first position, count) of each slot's buffered taps."""

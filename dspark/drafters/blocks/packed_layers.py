@@ -1,8 +1,8 @@
 """Maps the layers of a DSpark or DFlash drafter onto the decoder layers of dspark's packed (CPU) engine.
 
-The drafter's layers are Qwen3's or Gemma 4's, which the engine already has, so they need only a config and some other
-tensor names. Two things that no target has are filled in afterwards: DFlash 2's convolutions, and the attention mask of
-a *block*, which is the draft positions that one pass computes together.
+The drafter's layers are Qwen3's or Gemma 4's, which the engine already has, so they need only a config and a few
+renamed tensors. Two things that no target has are filled in afterwards: DFlash 2's convolutions, and the attention mask
+of a *block*, which is the draft positions that one pass computes together.
 """
 
 from dataclasses import replace
@@ -79,7 +79,7 @@ class BlockCache(PackedCache):
     def __init__(self, config: DecoderConfig, slots: int, length: int, *, columns: int) -> None:
         super().__init__(config, slots, length, columns=columns, window=max(config.windows, default=0))
         self._rings = self.states if isinstance(self.states, PackedRings) else None
-        self.states = None
+        self.states = None  # This turns off the base class's tracking of rollbacks.
         self.max_extension = self._rings.rows.length if self._rings else self.length
         """The most positions of a slot that one pass may write. More would race for the same entries of a ring."""
 

@@ -27,7 +27,7 @@ _PROJECTION = "candidate_selector.hidden_projection.weight"
 
 
 class PackedSelector:
-    """The selector of a drafter whose `network` has packed its projection. It is not thread-safe."""
+    """DFlash 2's selector. `network` holds its projection W, and `stored` its codebooks. It is not thread-safe."""
 
     def __init__(self, network: PackedNetwork, stored: Mapping[str, StoredTensor], candidate_count: int) -> None:
         self._panels = network.panels
@@ -40,14 +40,14 @@ class PackedSelector:
         self._hidden = hidden.take(weight.in_features)
         self._projected = projected.take(step_library.padded(weight.out_features))[: weight.out_features]
         self._scratch = AlignedBuffer(np.uint8)
-        self._work = step_library.MatmulArgs(weight, hidden.address, None, projected.address, rows=1)
+        self._matmul_args = step_library.MatmulArgs(weight, hidden.address, None, projected.address, rows=1)
         """The arguments of the matmul W h, from `_hidden` to `_projected`."""
 
     def logits(self, base: np.ndarray, hidden: np.ndarray, previous: int) -> np.ndarray:
         """Return a position's logits after the token `previous`, from its base logits and its hidden state."""
         if not 0 <= previous < self._predecessors.shape[0]:
             raise ValueError("a token id is outside the vocabulary")
-        candidates = best_tokens(base, self._candidate_count)
+        candidates = top_token_ids(base, self._candidate_count)
         query = _read_rows(self._predecessors, np.array([previous])) * self._project(hidden)
         products = _read_rows(self._successors, candidates) * query
         # A cumulative sum adds from left to right, whereas the order of `sum` and of BLAS depends on the processor.
@@ -58,12 +58,14 @@ class PackedSelector:
 
     def _project(self, hidden: np.ndarray) -> np.ndarray:
         self._hidden[:] = hidden
-        while scratch_bytes := self._panels.native.dspark_step_matmul(self._panels.code, self._work, self._threads):
-            self._scratch.lend(self._work, scratch_bytes)
+        while scratch_bytes := self._panels.native.dspark_step_matmul(
+            self._panels.code, self._matmul_args, self._threads
+        ):
+            self._scratch.lend(self._matmul_args, scratch_bytes)
         return self._projected
 
 
-def best_tokens(logits: np.ndarray, count: int) -> np.ndarray:
+def top_token_ids(logits: np.ndarray, count: int) -> np.ndarray:
     """Return the ids of the `count` largest logits. Of equal logits, the lowest ids win.
 
     A NaN counts as the largest, so that the sampler sees it and refuses the row.

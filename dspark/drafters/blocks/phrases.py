@@ -1,8 +1,8 @@
 """A DSpark drafter's *phrases*: an n-gram index of the target's answers, and a small MLP that scores its matches.
 
 DSpark computes all draft positions before it samples any, so a draft depends only on the one before it, through a
-bigram bias. A small network also retains little of what it has seen once in training. Counting fixes both:
-`native/phrases.c` looks up what followed the last tokens, in the training answers and in the request's text, and
+bigram bias. A small network also remembers little of what it has seen only once in training. N-gram counts help with
+both: `native/phrases.c` looks up what followed the last tokens, in the training answers and in the request's text, and
 corrects the logits. The draft is sampled after that, so the output stays exact.
 
 The file is optional, and not part of the drafter's identity in the handshake with the server. It is safetensors
@@ -58,7 +58,7 @@ SAMPLED_REPETITION_BIAS = {2: 1.0, 3: 3.0}
 It is added before the temperature is applied. The values were chosen on held-out texts.
 """
 MARGINS = (0.0, 1.0)
-"""The lead in logits at which a token outside the draft vocabulary is forced, or drafted with probability 1.
+"""How far a token outside the draft vocabulary must lead the other candidates' logits to be drafted with probability 1.
 
 The first value is for nearly greedy requests, and the second for sampled ones.
 """
@@ -69,7 +69,7 @@ class Phrases:
     """The contents of a phrases file, whose tensors are named after these fields.
 
     `corpus` holds token ids and `BREAK`. The MLP's layers are `first` [FEATURES, HIDDEN] and `second` [OUTPUTS,
-    HIDDEN]. `leads` [2] weighs the top logit's lead in the confidence, for nearly greedy and for sampled requests.
+    HIDDEN]. `leads` [2] is the confidence's weight on the top-2 logit gap, for greedy and for sampled requests.
     """
 
     corpus: NDArray[np.int32]
@@ -101,7 +101,7 @@ def read(directory: Path, vocab_size: int) -> Phrases | None:
 
 
 def is_shipped(directory: Path) -> bool:
-    """Return whether a checkpoint comes with dspark. Others are not cached, since phrases may be the user's text."""
+    """Return whether a checkpoint ships with dspark. Only such phrases are cached on disk: others may be private."""
     return directory.is_relative_to(Path(__file__).parents[2] / "checkpoints")
 
 
@@ -150,7 +150,7 @@ class PhraseCandidates(NamedTuple):
     max_logit: float
 
 
-_ARRAYS = (
+_POINTER_FIELDS = (
     *("keys", "next_tokens", "positions", "corpus", "surprisal", "logit_indices", "draft_ids"),
     *("hidden_weights", "output_weights", "lead_weights"),
     *("continuation_numbers", "topic_weights", "tokens", "features"),
@@ -161,7 +161,7 @@ class _Native(ctypes.Structure):
     """Mirrors `Phrases` in phrases.c, which documents the fields."""
 
     _fields_ = (
-        *((name, ctypes.c_void_p) for name in _ARRAYS),
+        *((name, ctypes.c_void_p) for name in _POINTER_FIELDS),
         *((name, ctypes.c_int64) for name in ("key_count", "vocab_size", "draft_vocab_size")),
         *((name, ctypes.c_float) for name in ("max_logit", "confidence_logit")),
     )
@@ -222,20 +222,14 @@ class PhraseIndex:
         arguments = self._arguments(logits, text, end, chain)
         is_sampled = not nearly_greedy
         token = self._library.dspark_phrase_rescore(*arguments, head_logit, is_sampled, MARGINS[is_sampled])
-        return logits if token < 0 else None, self._native.confidence_logit, token
+        return (logits if token < 0 else None), self._native.confidence_logit, token
 
     def _arguments(self, logits: Logits, text: array[int], end: int, chain: Sequence[int]) -> tuple[object, ...]:
         if logits.dtype != np.float32 or logits.shape != self._shape or text.typecode != "q" or not logits.flags.carray:
             raise ValueError(f"phrases take {self._shape[0]} logits in float32, and a text in int64")
         text_address, length = text.buffer_info()
-        return (
-            self._address,
-            address_of(logits),
-            text_address,
-            min(end, length),
-            array("q", chain).tobytes(),
-            len(chain),
-        )
+        chain_bytes = array("q", chain).tobytes()
+        return self._address, address_of(logits), text_address, min(end, length), chain_bytes, len(chain)
 
 
 def _build_index(

@@ -12,6 +12,7 @@ from dspark.models.config import ModelConfigError
 from dspark.models.shapes import EMBED, REMEDY, Shaped
 
 MARKOV_MIXERS = {"gated": "markov_head.gate_proj", "rnn": "markov_head.joint_proj"}
+"""The name of the extra linear layer of each type of Markov head that has one."""
 _STRICT_PREFIXES = ("layers.", "markov_head.", "fc.", "candidate_selector.")
 """The prefixes under which an unexpected tensor is an error, because it belongs to a part of the network."""
 _TRAINING_PREFIXES = ("verifier_lm_head.", "verifier_norm.")
@@ -65,9 +66,10 @@ def drafter_shapes(config: DrafterConfig) -> dict[str, tuple[int, ...]]:
         for codebook in ("predecessor", "successor"):
             shapes[f"candidate_selector.{codebook}_codebook"] = (c.vocab_size, c.selector.rank)
     if mixer := MARKOV_MIXERS.get(c.markov_head):
-        # Sizes are multiples of `markov_rank`. An RNN reads its state and the previous token's embedding, and
-        # computes a gate, a candidate state and an output. A gated head computes one gate from that embedding.
-        outputs, inputs = (ranks * c.markov_rank for ranks in ((3, 2) if c.markov_head == "rnn" else (1, 1)))
+        # An RNN reads its state and the previous token's embedding, and computes a gate, a candidate state and an
+        # output. A gated head computes one gate from that embedding. Each of these vectors has the size `markov_rank`.
+        outputs = (3 if c.markov_head == "rnn" else 1) * c.markov_rank
+        inputs = (2 if c.markov_head == "rnn" else 1) * c.markov_rank
         shapes |= {f"{mixer}.weight": (outputs, inputs + c.hidden_size), f"{mixer}.bias": (outputs,)}
     return shapes | _confidence_shapes(c) if c.confidence_head else shapes
 

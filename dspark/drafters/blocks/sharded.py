@@ -2,9 +2,7 @@
 
 Each rank holds some attention heads, a part of the MLP and a range of the draft vocabulary. Only rank 0, the leader,
 talks to the verifier and samples. It broadcasts each call of the network as a `_Plan`, which all ranks execute. For
-each draft position it sends the tokens so far, and gets every rank's top logits.
-
-When it merges them, ties go to the lowest id.
+each draft position it sends the tokens so far, and merges every rank's top logits, with ties going to the lowest id.
 
 A *slot* holds one request's context, which is hidden states of the target (*taps*). A *block* is the draft positions
 that one pass computes after the *anchor*, the last committed token. `network.py` describes the methods.
@@ -25,7 +23,7 @@ from dspark.sampling.target_shards import VocabularyShards
 
 
 class _Plan(Struct, tag=True, array_like=True):
-    pass
+    """A broadcast call. Each subclass holds the arguments of one method."""
 
 
 class _NewContexts(_Plan):
@@ -40,33 +38,33 @@ class _Extend(_Plan):
 
 
 class _Blocks(_Plan):
-    places: list[tuple[int, int, int]]
+    places: list[tuple[int, int, int]]  # each request's slot, context length and anchor
     depths: list[int]
 
 
 class _Step(_Plan):
-    """Asks for the `count` top logits after the tokens `previous`, and for the logit of the draft id `also`."""
+    """Asks for the `top_k` largest logits after the tokens `previous`, and for the logit of `extra_draft_id`."""
 
-    block: int
+    block_index: int
     previous: list[int]
-    count: int
-    also: int
+    top_k: int
+    extra_draft_id: int
 
 
 _AnyPlan = _NewContexts | _Extend | _Blocks | _Step
 
 
 class ShardedNetwork:
-    """A tensor-parallel `BlockNetwork` and its `DrafterKvCache`, where `share` is this rank's shard.
+    """A tensor-parallel `BlockNetwork` and its `DrafterKvCache`. `local_network` is this rank's shard.
 
     The leader calls the network's methods, and every other rank calls `follow`. An exception within a plan ends the
     group, so a verifier's input is checked beforehand.
     """
 
-    def __init__(self, group: RankGroup, share: BlockNetwork, config: BlockSizes) -> None:
+    def __init__(self, group: RankGroup, local_network: BlockNetwork, config: BlockSizes) -> None:
         self.config = config
         self._group = group
-        self._local_network = share
+        self._local_network = local_network
         self._shards = VocabularyShards.even(config.draft_vocab_size, group.size)
         self._logits = np.empty(config.draft_vocab_size, np.float32)
         self._contexts: DrafterKvCache
@@ -89,21 +87,21 @@ class ShardedNetwork:
         self._run_on_all_ranks(_Extend(slot, first, np.ascontiguousarray(taps).data.cast("B")))
 
     def catch_up(self) -> None:
-        """Do nothing, which saves a broadcast. A prompt's chunk is computed when the next arrives, at the latest."""
+        """Do nothing, which saves a broadcast. Each rank computes its buffered taps in a later `extend` or `blocks`."""
 
     def blocks(self, places: Sequence[tuple[int, int, int]], depths: Sequence[int]) -> list[Block]:
-        """Run the forward pass on all ranks.
-
-        The base logits stay sharded, so a block holds its index in their place.
-        """
+        """Run the pass on all ranks. Return (block index, hidden states) for each request: the logits stay sharded."""
         if not all(0 <= anchor < self.config.vocab_size for _, _, anchor in places):
             raise ValueError("a token id is outside the vocabulary")
         self._run_on_all_ranks(_Blocks(list(places), list(depths)))
-        return [(number, hidden) for number, (_, hidden) in enumerate(self._blocks)]
+        return [(block_index, hidden) for block_index, (_, hidden) in enumerate(self._blocks)]
 
-    def draft_logits(self, block: Block, previous: Sequence[int], best: int = 0, also: int = -1) -> np.ndarray:
-        """Return the `best` top logits and the logit of the draft id `also`, merged by `draft_shards.merge_best`."""
-        self._run_on_all_ranks(_Step(block[0], list(previous), best, also))
+    def draft_logits(
+        self, block: Block, previous: Sequence[int], top_k: int = 0, extra_draft_id: int = -1
+    ) -> np.ndarray:
+        """Return logits that are -inf except for each rank's `top_k` largest and for `extra_draft_id`."""
+        block_index, _ = block
+        self._run_on_all_ranks(_Step(block_index, list(previous), top_k, extra_draft_id))
         return self._logits
 
     def confidence_logit(self, hidden: Any, previous: int) -> float | None:
@@ -118,10 +116,10 @@ class ShardedNetwork:
             case _NewContexts(slots, length):
                 self._contexts = self._local_network.new_contexts(slots, length)
             case _Extend(slot, first, taps):
-                rows = np.require(np.frombuffer(taps, np.uint16), requirements="A")  # a message aligns nothing
+                rows = np.require(np.frombuffer(taps, np.uint16), requirements="A")  # The message may be unaligned.
                 self._contexts.extend(slot, first, rows.reshape(-1, self.config.tap_width))
             case _Blocks(places, depths):
                 self._blocks = self._contexts.blocks(places, depths)
-            case _Step(block, previous, count, also):
-                shard_logits = self._local_network.draft_logits(self._blocks[block], previous)
-                merge_best(self._group, self._shards, shard_logits, count, also, self._logits)
+            case _Step(block_index, previous, top_k, extra_draft_id):
+                shard_logits = self._local_network.draft_logits(self._blocks[block_index], previous)
+                merge_best(self._group, self._shards, shard_logits, top_k, extra_draft_id, self._logits)

@@ -43,7 +43,7 @@ class StoredDrafter:
     def tensors(self) -> dict[str, StoredTensor]:
         """Return the tensors that the checkpoint itself contains, and warn of those that the network does not use."""
         tensors = {
-            name.replace("_codebook.weight", "_codebook"): tensor  # published without the ending, saved with it
+            name.replace("_codebook.weight", "_codebook"): tensor  # Both spellings occur in checkpoints.
             for file in self.files
             for name, tensor in safetensors_file.stored(file, frozenset(safetensors_file.names(file)) - _TOKEN_MAPS)
         }
@@ -51,10 +51,7 @@ class StoredDrafter:
         return tensors
 
     def config_beside(self, source: TargetOutline) -> DrafterConfig:
-        """Return the config for this target.
-
-        An embedding that is borrowed from Gemma is scaled by sqrt(hidden_size).
-        """
+        """Return the config for the target `source`, with Gemma's embedding scale if that embedding is borrowed."""
         if is_gemma(source) and self.config.scales_like_target and EMBED not in self.tensors():
             return replace(self.config, embedding_scale=source.config.hidden_size**0.5)
         return self.config
@@ -67,7 +64,8 @@ class StoredDrafter:
 
     def borrowed(self, source: TargetOutline) -> dict[str, str]:
         """Map the name of each tensor that is borrowed from the target to its name there."""
-        borrowable_names = {EMBED, *([HEAD] if self.config.draft_vocab_size == self.config.vocab_size else [])}
+        has_full_vocabulary = self.config.draft_vocab_size == self.config.vocab_size
+        borrowable_names = {EMBED, HEAD} if has_full_vocabulary else {EMBED}
         return {
             draft_name: name_in_target(draft_name, source)
             for draft_name in sorted(borrowable_names - self.tensors().keys())

@@ -1,11 +1,10 @@
 """Finds and validates the drafter's tensors in a DeepSeek-V4 checkpoint.
 
-DeepSeek publishes a DSpark drafter inside the target's files, under `mtp.*`. Its layers are called *stages*.
-
-The checkpoint may still be on the hub. Opening it downloads no weights, and `paths` fetches only the drafter's shards.
+DeepSeek publishes a DSpark drafter inside the target's files, under `mtp.*`. Its layers are called *stages*. The
+checkpoint may still be on the hub. Opening it downloads no weights, and `paths` fetches only the drafter's shards.
 
 A tensor that is missing or of the wrong shape is refused by name, and so is a field of `config.json` that would change
-the arithmetic. `ffn.gate.bias_vl`, the routing bias for image tokens in the Vision checkpoints, is ignored. Experts in
+the arithmetic. Experts in
 plain floats load too, but every expert is then computed for every position, which suits only small test models.
 """
 
@@ -52,7 +51,7 @@ class V4Checkpoint:
             self._remedy = _REQUANTISED_REMEDY.format(quantization["quant_method"])
         self._expected = tensors.table(self.config)
         self._borrowed: dict[str, ExpectedV4Tensor] = {}
-        if not {EMBEDDING, HEAD} & tensor_files.keys():  # then the target has them under other names
+        if not {EMBEDDING, HEAD} & tensor_files.keys():  # They then come from the target, under its names.
             self._borrowed = {name: self._expected.pop(name) for name in (EMBEDDING, HEAD)}
         known_names = {stored for name, entry in self._expected.items() for stored in tensors.in_file(name, entry)}
         if missing_name := next((name for name in self._expected if name not in tensor_files), None):
@@ -97,7 +96,7 @@ class V4Checkpoint:
             if tensors.scale_of(name) in raw_tensors:
                 raise ModelConfigError(f"{self._name}: {name} is stored in floats and has scales too: {self._remedy}")
             expected_formats = {name: (raw_tensors[name].dtype, entry.shape)}
-        elif entry.format == "FP4" and entry.shape[1] % tensors.FP4_RUN:
+        elif entry.format == "FP4" and entry.shape[1] % tensors.FP4_GROUP_SIZE:
             raise ModelConfigError(f"{self._name}: {name} in FP4 cannot have {entry.shape[1]} inputs: {self._remedy}")
         for part, (dtype, shape) in expected_formats.items():
             if part not in raw_tensors:

@@ -49,14 +49,14 @@ _INTEGER_FIELDS = {
     "streams": "hc_mult",
     "sinkhorn_steps": "hc_sinkhorn_iters",
 }
-_NUMBERS = {
+_FLOAT_FIELDS = {
     "rms_eps": "rms_norm_eps",
     "rope_theta": "rope_theta",
     "stream_eps": "hc_eps",
     "routed_scale": "routed_scaling_factor",
     "swiglu_limit": "swiglu_limit",
 }
-"""The field of config.json for each float field of `V4Config`. `_INTEGER_FIELDS` has the integer fields."""
+"""These two tables map each attribute of `V4Config` to its field in config.json."""
 _V41_INTEGER_FIELDS = _INTEGER_FIELDS | {
     "experts": "dspark_n_routed_experts",
     "chosen_experts": "dspark_num_experts_per_tok",
@@ -81,7 +81,7 @@ _TARGET_FIELDS = (
     "rope_parameters",
     "rope_scaling",
 )
-"""The fields that concern only the target's layers, or that repeat what the drafter's tensors show."""
+"""The fields that concern only the target's layers, or that the drafter's tensors already imply."""
 _TARGET_FIELD_PREFIXES = ("candidate_", "compress_", "engram_", "image_", "index_", "vision_")
 
 
@@ -91,15 +91,15 @@ class V4Design(NamedTuple):
     name: str
     tile: int
     """The number of rows and columns of an FP8 matrix that share a scale."""
-    rounded_run: int
+    key_scale_group: int
     """The number of a key's values that share a scale when it is rounded to FP8."""
-    rounds_rotated: bool
+    rounds_rope_dims: bool
     """Whether the values that RoPE rotates are rounded too."""
-    norms_heads: bool
+    normalises_queries: bool
     """Whether each query head is normalised."""
-    reads_late: bool
-    """Whether each sublayer, and the heads, weigh their input streams by the previous sublayer's coefficients."""
-    taps_inputs: bool
+    delays_read_weights: bool
+    """Whether each sublayer, and the LM head, sums its input streams with weights from the previous sublayer."""
+    taps_layer_inputs: bool
     """Whether config.json names the layers whose inputs are tapped, instead of the layers whose outputs are."""
     markov: tuple[str, str]
     """The names of the Markov head's two tables."""
@@ -108,21 +108,21 @@ class V4Design(NamedTuple):
 V4 = V4Design(
     "DeepSeek-V4",
     tile=128,
-    rounded_run=64,
-    rounds_rotated=False,
-    norms_heads=True,
-    reads_late=False,
-    taps_inputs=False,
+    key_scale_group=64,
+    rounds_rope_dims=False,
+    normalises_queries=True,
+    delays_read_weights=False,
+    taps_layer_inputs=False,
     markov=("markov_w1", "markov_w2"),
 )
 V41 = V4Design(
     "DeepSeek-V4.1",
     tile=32,
-    rounded_run=32,
-    rounds_rotated=True,
-    norms_heads=False,
-    reads_late=True,
-    taps_inputs=True,
+    key_scale_group=32,
+    rounds_rope_dims=True,
+    normalises_queries=False,
+    delays_read_weights=True,
+    taps_layer_inputs=True,
     markov=("embed", "head"),
 )
 
@@ -167,8 +167,8 @@ class V4Config:
     swiglu_limit: float
 
     def __post_init__(self) -> None:
-        first_layer = int(self.design.taps_inputs)
-        scale_group_size = self.design.rounded_run
+        first_layer = int(self.design.taps_layer_inputs)
+        scale_group_size = self.design.key_scale_group
         taps = [layer + first_layer for layer in self.target_layer_ids]
         last_layer = self.target_layers - 1
         for is_valid, message in (
@@ -199,7 +199,7 @@ class V4Config:
     @property
     def rounded(self) -> int:
         """The number of a key's leading values that are rounded to FP8 if `rounds_keys` is set."""
-        return self.head_dim - (0 if self.design.rounds_rotated else self.rotated)
+        return self.head_dim - (0 if self.design.rounds_rope_dims else self.rotated)
 
     @property
     def tap_width(self) -> int:
@@ -232,25 +232,25 @@ def from_json(raw: Mapping[str, Any], stages: int) -> V4Config:
         _check_arithmetic(raw, stages, design)
         integer_fields = _V41_INTEGER_FIELDS if design is V41 else _INTEGER_FIELDS
         sizes: dict[str, Any] = {attribute: _read_size(raw, field) for attribute, field in integer_fields.items()}
-        sizes |= {attribute: positive(raw, field) for attribute, field in _NUMBERS.items()}
+        sizes |= {attribute: positive(raw, field) for attribute, field in _FLOAT_FIELDS.items()}
         rounds_keys = raw.get("dspark_round_keys", True)
         if not isinstance(rounds_keys, bool):
             raise ModelConfigError(f"dspark_round_keys must be true or false, it is {rounds_keys!r}")
         if not isinstance(raw[V4_DRAFTER_MARK], list):
             raise ModelConfigError(f"{V4_DRAFTER_MARK} must be a list of layer numbers, it is {raw[V4_DRAFTER_MARK]!r}")
         taps = tuple(integer({V4_DRAFTER_MARK: layer}, V4_DRAFTER_MARK) for layer in raw[V4_DRAFTER_MARK])
-        if design.taps_inputs:
+        if design.taps_layer_inputs:
             taps = tuple(layer - 1 for layer in taps)
         return V4Config(design, stages, taps, integer(raw, "dspark_noise_token_id"), rounds_keys, **sizes)
 
 
 def ignored_fields(raw: Mapping[str, Any]) -> list[str]:
-    """Return the fields that `from_json` neither obeys nor knows to be without effect on the drafter."""
+    """Return the fields that `from_json` neither reads nor knows to be irrelevant to the drafter."""
     obeyed_fields = (
         *_SUPPORTED_VALUES,
         *_INTEGER_FIELDS.values(),
         *_V41_INTEGER_FIELDS.values(),
-        *_NUMBERS.values(),
+        *_FLOAT_FIELDS.values(),
         *_SEPARATELY_READ_FIELDS,
     )
     fields = {**raw, **(raw.get("text_config") or {})}

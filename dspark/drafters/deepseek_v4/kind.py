@@ -1,8 +1,8 @@
 """The drafter kind for the DSpark drafter that DeepSeek-V4 has inside its own checkpoint, under `mtp.*`.
 
-This module implements `dspark.drafters.kind.DrafterKind`, which describes the methods. The drafter has the target's
-name. The *verifier* (the server) downloads none of its weights, and a *worker* (the drafting process) only the shards
-that hold them. The drafter reads the target's hidden states (*taps*), and computes a *block* of drafts in one pass.
+This module implements `dspark.drafters.kind.DrafterKind`, which describes the methods. The drafter's name (`where`) is
+the target's. The verifier downloads none of its weights, and a worker only the files that hold them. The drafter reads
+the target's hidden states (*taps*), and computes a *block* of drafts in one pass.
 """
 
 import logging
@@ -36,8 +36,8 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 METHOD = "dspark"
-LONGER_BLOCK = 7
-"""The longest block that may be requested with the published weights, which other servers also use.
+MAX_REQUESTED_BLOCK_SIZE = 7
+"""The largest block size that a user may request with the published weights. Other servers use this size too.
 
 The positions of a block attend to each other, so its size changes all drafts.
 """
@@ -66,7 +66,7 @@ class V4Spec:
         """
         on_gpu = options.device != "cpu"
         entries = tensors.table(self.checkpoint.config).values()
-        bytes_per_weight = {"F32": 4, "BF16": 2, "FP8": 2 if on_gpu else 1, "FP4": 17 / 32}  # bytes per weight
+        bytes_per_weight = {"F32": 4, "BF16": 2, "FP8": 2 if on_gpu else 1, "FP4": 17 / 32}  # FP4 with its scales
         weight_bytes = sum(math.prod(entry.shape) * bytes_per_weight[entry.format] for entry in entries)
         return limit_to_window(self, Footprint(max_context=self.max_context, weight_bytes=weight_bytes, on_gpu=on_gpu))
 
@@ -95,8 +95,8 @@ def inside(target_name: str, revision: str | None = None, outline: TargetOutline
     `revision` applies to a model on the hub. `outline` is the target's model stub, if the caller has opened it.
     """
     where = f"{target_name}@{revision}" if revision and not Path(target_name).expanduser().exists() else target_name
-    files = str(outline.path) if isinstance(outline, SourceOutline) else where
-    return where if target_name != EMBEDDED and claims(files) else None
+    name_or_path = str(outline.path) if isinstance(outline, SourceOutline) else where
+    return where if target_name != EMBEDDED and claims(name_or_path) else None
 
 
 def claims(where: str) -> bool:
@@ -110,9 +110,16 @@ def read(where: str, target: DecoderConfig | TargetSizes) -> V4Spec:
     checkpoint = _open_checkpoint(where)
     c = checkpoint.config
     c.check_target(target)
-    depths = max(c.block_size, LONGER_BLOCK), c.block_size
     return V4Spec(
-        Path(where), checkpoint, c.vocab_size, c.target_layer_ids, c.tap_width, *depths, c.tail, c.max_context
+        location=Path(where),
+        checkpoint=checkpoint,
+        vocab_size=c.vocab_size,
+        target_layer_ids=c.target_layer_ids,
+        tap_width=c.tap_width,
+        max_depth=max(c.block_size, MAX_REQUESTED_BLOCK_SIZE),
+        default_depth=c.block_size,
+        tail=c.tail,
+        max_context=c.max_context,
     )
 
 
@@ -154,9 +161,9 @@ def _load_network(location: Path, target: TargetOutline, loading: LoadSettings) 
     stored = checkpoint.with_embedding(target)
     if checkpoint.config.design is V41:
         logger.info("%s", releases.described(checkpoint.paths()))
-    whole = replace(checkpoint.config, block_size=loading.block_size or checkpoint.config.block_size)
+    config = replace(checkpoint.config, block_size=loading.block_size or checkpoint.config.block_size)
     from dspark.drafters.deepseek_v4.network import V4Network
     from dspark.models.engines.on_torch.loading import DTYPES
 
     int8_activations = loading.dtype == PACKED
-    return V4Network(whole, stored, loading.device, DTYPES[loading.dtype], loading.group, int8_activations), whole
+    return V4Network(config, stored, loading.device, DTYPES[loading.dtype], loading.group, int8_activations), config

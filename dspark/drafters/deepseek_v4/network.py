@@ -3,7 +3,7 @@
 Its context is the target's hidden states (taps). One pass of its layers (stages) over the last committed token (the
 anchor) and noise tokens computes a block of draft positions. W2 W1[prev] is the Markov head's low-rank bigram bias.
 
-    context  c = main_norm(main_proj(taps))             every stage keeps a key of c for the last `tail` positions
+    context  c = main_norm(main_proj(taps))             every stage caches a key of c for a sliding window
     block    [anchor, noise, ...] at n, n + 1, ...      every row sees the same context and the whole block
     heads    h = weighted sum of residual streams       row j drafts position n + 1 + j
              logits = head(norm(h)) + W2 W1[prev]       prev starts as the anchor
@@ -38,10 +38,10 @@ from dspark.models.files.safetensors_file import RawTensor
 
 
 class V4Network(TorchBlockNetwork[Tensor]):
-    """The network of `stored`, which holds the tensors of `tensors.table`. With `ranks`, it is one rank's shard.
+    """The drafter's network, built from the checkpoint's tensors `stored`. With `ranks`, it is one rank's shard.
 
-    Its KV cache is a ring buffer of keys [stages, slots, tail, head_dim]. They carry their position, so their order
-    does not matter. `narrow` gives the experts 8-bit activations on a CPU.
+    Its KV cache (`memory`) is a ring buffer of keys [stages, slots, sliding window, head_dim]. RoPE is already applied
+    to them, so their order does not matter. `narrow` gives the experts 8-bit activations on a CPU.
     """
 
     config: V4Config
@@ -78,12 +78,12 @@ class V4Network(TorchBlockNetwork[Tensor]):
             V4Stage(c, weights, f"mtp.{number}.", local_experts, self._all_reduce, steps) for number in range(c.stages)
         ]
         self._last_mixer = (
-            None if c.design.reads_late else V4StreamMixer(c, weights, f"{last_stage_prefix}hc_head", steps)
+            None if c.design.delays_read_weights else V4StreamMixer(c, weights, f"{last_stage_prefix}hc_head", steps)
         )
         self._norm = weights.floats(f"{last_stage_prefix}norm.weight")
         self._head = weights.matrix(HEAD, self._vocab_shard)
         w1_name, w2_name = markov(c)
-        # Rows of this table are read after random draws, so their time must not depend on what is still on disk.
+        # Sampled tokens index this table, and a draft's latency must not depend on them. So it is copied into RAM.
         self._markov_w1 = weights.table(w1_name).clone()
         self._markov_w2 = weights.matrix(w2_name, self._vocab_shard)
         self._confidence = weights.floats(f"{last_stage_prefix}confidence_head.proj.weight")

@@ -12,14 +12,14 @@ from torch import Tensor
 from dspark.drafters.deepseek_v4.config import MIN_ABSMAX, V4Config
 from dspark.models.engines.on_torch.coded.on_triton import OPTIONS
 
-AT_ONCE = 16
+ROW_TILE = 16
 """The number of rows that one Triton program processes."""
 
 
 @triton.jit(do_not_specialize=["rows"])  # one compilation, at load, serves every call
-def sinkhorn(logits, out, rows, eps, STREAMS: tl.constexpr, STEPS: tl.constexpr, AT_ONCE: tl.constexpr):
+def sinkhorn(logits, out, rows, eps, STREAMS: tl.constexpr, STEPS: tl.constexpr, ROW_TILE: tl.constexpr):
     """Compute a hyper-connection's read weights, write weights and Sinkhorn-normalised mixing matrix for each row."""
-    row = tl.program_id(0) * AT_ONCE + tl.arange(0, AT_ONCE)
+    row = tl.program_id(0) * ROW_TILE + tl.arange(0, ROW_TILE)
     stream = tl.arange(0, STREAMS)
     offsets = row[:, None] * ((2 + STREAMS) * STREAMS) + stream[None, :]
     in_bounds = (row < rows)[:, None]
@@ -38,19 +38,19 @@ def sinkhorn(logits, out, rows, eps, STREAMS: tl.constexpr, STEPS: tl.constexpr,
 
 @triton.jit(do_not_specialize=["rows"])
 def through_fp8(
-    keys, out, rows, min_absmax, WIDTH: tl.constexpr, ROUNDED: tl.constexpr, RUN: tl.constexpr, AT_ONCE: tl.constexpr
+    keys, out, rows, min_absmax, WIDTH: tl.constexpr, ROUNDED: tl.constexpr, GROUP: tl.constexpr, ROW_TILE: tl.constexpr
 ):
-    """Round the first ROUNDED values of each key to FP8 (E4M3) and back, with one scale for each RUN values.
+    """Round the first ROUNDED values of each key to FP8 (E4M3) and back, with one scale for each GROUP values.
 
     Exponents are read from the floats' bits, because a GPU's logarithm and division are not exact.
     """
-    row = tl.program_id(0) * AT_ONCE + tl.arange(0, AT_ONCE)
-    column = tl.program_id(1) * RUN + tl.arange(0, RUN)
+    row = tl.program_id(0) * ROW_TILE + tl.arange(0, ROW_TILE)
+    column = tl.program_id(1) * GROUP + tl.arange(0, GROUP)
     offsets = row[:, None] * WIDTH + column[None, :]
     in_bounds = (row < rows)[:, None] & (column < WIDTH)[None, :]
     x = tl.load(keys + offsets, in_bounds, 0.0)
     absmax = tl.maximum(tl.max(tl.abs(x), 1, keep_dims=True), min_absmax)
-    # The largest code is 1.75 * 2^8, and a mantissa above 1.75 carries into the exponent here.
+    # `scale` and `step` are exponents. FP8's maximum is 1.75 * 2^8, and a mantissa above 1.75 carries over here.
     scale = ((absmax.to(tl.int32, bitcast=True) + 0x1FFFFF) >> 23) - 8
     step = tl.maximum((tl.abs(x).to(tl.int32, bitcast=True) >> 23) - 3, scale - 9)
     # The last bit of this float is worth one FP8 step, so adding and subtracting it rounds to a multiple of that.
@@ -60,12 +60,12 @@ def through_fp8(
 
 def sinkhorn_sizes(c: V4Config) -> dict[str, int]:
     """Return the compile-time constants of the kernel `sinkhorn`."""
-    return {"STREAMS": c.streams, "STEPS": c.sinkhorn_steps, "AT_ONCE": AT_ONCE}
+    return {"STREAMS": c.streams, "STEPS": c.sinkhorn_steps, "ROW_TILE": ROW_TILE}
 
 
 def rounding_sizes(c: V4Config) -> dict[str, int]:
     """Return the compile-time constants of the kernel `through_fp8`."""
-    return {"WIDTH": c.head_dim, "ROUNDED": c.rounded, "RUN": c.design.rounded_run, "AT_ONCE": AT_ONCE}
+    return {"WIDTH": c.head_dim, "ROUNDED": c.rounded, "GROUP": c.design.key_scale_group, "ROW_TILE": ROW_TILE}
 
 
 # The wrappers are torch functions, so that tools which record or count torch's calls see these kernels too.
@@ -76,7 +76,7 @@ def coefficients(c: V4Config, logits: Tensor) -> Tensor:
     out = torch.empty_like(logits)
     rows = logits.shape[:-1].numel()
     with torch.cuda.device(logits.device):  # Triton launches on the current device
-        sinkhorn[(triton.cdiv(rows, AT_ONCE),)](logits, out, rows, c.stream_eps, **sinkhorn_sizes(c), **OPTIONS)
+        sinkhorn[(triton.cdiv(rows, ROW_TILE),)](logits, out, rows, c.stream_eps, **sinkhorn_sizes(c), **OPTIONS)
     return out
 
 
@@ -86,7 +86,7 @@ def rounded(c: V4Config, keys: Tensor) -> Tensor:
     keys = keys.contiguous()
     out = torch.empty_like(keys)
     rows = keys.shape[:-1].numel()
-    grid = triton.cdiv(rows, AT_ONCE), triton.cdiv(c.head_dim, c.design.rounded_run)
+    grid = triton.cdiv(rows, ROW_TILE), triton.cdiv(c.head_dim, c.design.key_scale_group)
     with torch.cuda.device(keys.device):
         through_fp8[grid](keys, out, rows, MIN_ABSMAX, **rounding_sizes(c), **OPTIONS)
     return out

@@ -1,7 +1,7 @@
 """Identifies which release of DeepSeek-V4.1 a worker has loaded. The two releases differ only in their weights.
 
-Verifier and worker compare digests, so they agree on the one that both name. But where vLLM serves a requantised copy,
-only the operator knows what it was made from, and the other release's drafter just gets fewer drafts accepted.
+The worker logs the release. If vLLM serves a requantised copy of the target, only the operator knows which release that
+was made from. The other release's drafter causes no error, but has a lower acceptance rate.
 """
 
 import hashlib
@@ -13,7 +13,7 @@ RELEASES = {
     "9a6b39fb88a2510487a8efaef77aa7864e8061f6b62c95a0f010e9dd538f3b05": "deepseek-ai/DeepSeek-V4.1-Flash",
     "3e8ac315c2bcca3e83c5e6e25c5758a75c03732063a6ff0c1b0e24b9ff49f6e6": "deepseek-ai/DeepSeek-V4.1-Flash-1017",
 }
-"""The releases by the SHA-256 of `SHARD`, which holds the first stage, at the commits dba1be0a and 1bae0e10.
+"""The releases by the SHA-256 of `SHARD`, which holds the drafter's first layer, at the commits dba1be0a and 1bae0e10.
 
 The digests come from lists that users of each release have published, such as
 github.com/ProprietaryLegal/dsv41-native-1017-drafter-sm86.

@@ -26,7 +26,7 @@ def coefficients(c: V4Config, logits: Tensor) -> Tensor:
     """
     read, write, mixing = torch.split(logits, [c.streams, c.streams, c.streams**2], -1)
     mixing = torch.unflatten(mixing, -1, (c.streams, c.streams)).softmax(-1) + c.stream_eps
-    for axis in (-2, *(-1, -2) * (c.sinkhorn_steps - 1)):  # Sinkhorn's steps towards rows and columns that sum to one
+    for axis in (-2, *(-1, -2) * (c.sinkhorn_steps - 1)):  # Sinkhorn: normalise the columns and the rows in turn.
         mixing = mixing / (mixing.sum(axis, keepdim=True) + c.stream_eps)
     return torch.cat((read.sigmoid() + c.stream_eps, 2 * write.sigmoid(), mixing.flatten(-2)), -1)
 
@@ -36,7 +36,7 @@ def rounded(c: V4Config, keys: Tensor) -> Tensor:
 
     This is emulated in fp32, because not every device has that type.
     """
-    groups = torch.unflatten(keys[..., : c.rounded], -1, (-1, c.design.rounded_run))
+    groups = torch.unflatten(keys[..., : c.rounded], -1, (-1, c.design.key_scale_group))
     magnitudes = groups.abs()
     scale = (magnitudes.amax(-1, keepdim=True).clamp(min=MIN_ABSMAX) / _FP8_LARGEST).log2().ceil()
     step = torch.maximum(magnitudes.log2().floor() - _FP8_MANTISSA_BITS, scale + _FP8_LOWEST_POWER).exp2()
@@ -63,11 +63,8 @@ def small_steps(c: V4Config, device: torch.device) -> SmallSteps:
             return partial(reference, c)
         trial = 3 * torch.arange(2 * width, device=device).reshape(2, width).sin()
         warning = "the drafter's small steps run on plain torch, in about 800 more kernels a round"
-        return (
-            partial(reference, c)
-            if objection(lambda: kernel()(trial), lambda: reference(c, trial), warning)
-            else kernel()
-        )
+        has_failed = objection(lambda: kernel()(trial), lambda: reference(c, trial), warning)
+        return partial(reference, c) if has_failed else kernel()
 
     rounding = choose(rounded, c.head_dim) if c.rounds_keys else lambda keys: keys
     return SmallSteps(choose(coefficients, (2 + c.streams) * c.streams), rounding)

@@ -68,12 +68,12 @@ class V4StreamMixer:
     ) -> tuple[Tensor, Tensor]:
         """Run the sublayer on a weighted sum of the streams, and add its output to the mixed streams.
 
-        Return the new streams and this connection's read weights. V4.1 applies those one sublayer later, so it reads
-        with `read_weights`, which are the previous sublayer's.
+        Return the new streams and this connection's read weights. V4.1 applies read weights one sublayer late, so it
+        sums its input with `read_weights`, which come from the previous sublayer.
         """
         c = self._c
         read, write, mixing = torch.split(self._coefficients(self.logits(streams)), self._sizes, -1)
-        x = combine_streams(streams, read_weights if c.design.reads_late else read)
+        x = combine_streams(streams, read_weights if c.design.delays_read_weights else read)
         mixed_streams = torch.unflatten(mixing, -1, (c.streams, c.streams)).mT @ streams
         return torch.addcmul(mixed_streams, write[..., None], sublayer(x)[..., None, :]), read
 
@@ -89,7 +89,7 @@ class LatentAttention:
         )
         self._q_norm, self._kv_norm = (weights.floats(f"{prefix}{name}_norm.weight") for name in ("q", "kv"))
         self._sink = weights.floats(f"{prefix}attn_sink")[:, None]
-        self._groups = weights.in_groups(f"{prefix}wo_a.weight", c.groups)
+        self._groups = weights.grouped_matrix(f"{prefix}wo_a.weight", c.groups)
 
     def keys(self, x: Tensor, rotation: V4RopeTables) -> Tensor:
         """Return the latent vectors [..., head_dim] of the hidden states `x` [..., d]."""
@@ -102,11 +102,11 @@ class LatentAttention:
         """
         c = self._c
         q = torch.unflatten(self._q_up(rms_norm(self._q_down(x), c, self._q_norm)), -1, (c.heads, c.head_dim))
-        q = rotation(rms_norm(q, c) if c.design.norms_heads else q)
+        q = rotation(rms_norm(q, c) if c.design.normalises_queries else q)
         keys = torch.cat((context.float(), self.keys(x, rotation)), 1)
         scores = torch.unflatten(q.flatten(1, 2) @ keys.mT, 1, (-1, c.heads)) * c.head_dim**-0.5
         scores = scores.masked_fill(is_masked, -torch.inf)
-        # The sink takes a share of the attention, and has no value.
+        # The attention sink takes a share of the probability, but has no value vector.
         probabilities = torch.cat((scores, self._sink.expand(*scores.shape[:-1], 1)), -1).softmax(-1)[..., :-1]
         heads = rotation.undo((probabilities.flatten(1, 2) @ keys).view(q.shape))
         return self._out(self._groups(heads.flatten(-2)))

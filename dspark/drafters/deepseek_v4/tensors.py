@@ -1,7 +1,7 @@
 """Lists the tensors of DeepSeek-V4's built-in drafter, with their shapes and the formats in which they are published.
 
-The drafter's layers are called *stages*, and lie under `mtp.N`. A *mixer* (`hc_*`) is a hyper-connection, which mixes
-several residual streams. Any tensor may come as plain floats. Otherwise a quantised matrix is two tensors:
+The drafter's layers are called *stages*, with names `mtp.N.*`. A *mixer* (`hc_*`) is a hyper-connection, which mixes
+several residual streams. Any tensor may be stored as plain floats. Otherwise a quantised matrix is two tensors:
 
 - FP8: NAME.weight in F8_E4M3 [out, in], and NAME.scale in F8_E8M0 for each tile of 128 x 128, or 32 x 32 in V4.1.
 - FP4: NAME.weight in I8 [out, in / 2], and NAME.scale in F8_E8M0 for each 32 inputs of a row.
@@ -17,7 +17,7 @@ from dspark.models.files.weight_files import DRAFTER_PREFIX
 # The drafter shares these two with the target.
 EMBEDDING = "embed.weight"
 HEAD = "head.weight"
-FP4_RUN = 32
+FP4_GROUP_SIZE = 32
 """The number of inputs that share one FP4 scale."""
 EXPERT_MATRICES = ("w1", "w3", "w2")
 """The names of an expert's gate, up and down projections."""
@@ -52,9 +52,10 @@ def table(c: V4Config) -> dict[str, ExpectedV4Tensor]:
     stage = _stage_tensors(c)
     for number in range(c.stages):
         entries |= {f"mtp.{number}.{name}": entry for name, entry in stage.items()}
+    entries[f"{last_stage_prefix}norm.weight"] = ExpectedV4Tensor((d,), "BF16")
+    if not c.design.delays_read_weights:
+        entries |= _mixer_tensors(c, f"{last_stage_prefix}hc_head", c.streams, scales=1)
     return entries | {
-        f"{last_stage_prefix}norm.weight": ExpectedV4Tensor((d,), "BF16"),
-        **({} if c.design.reads_late else _mixer_tensors(c, f"{last_stage_prefix}hc_head", c.streams, scales=1)),
         **dict.fromkeys(markov(c), ExpectedV4Tensor((c.vocab_size, c.markov_rank), "BF16")),
         f"{last_stage_prefix}confidence_head.proj.weight": ExpectedV4Tensor((1, d + c.markov_rank), "BF16"),
     }
@@ -73,7 +74,7 @@ def in_file(name: str, entry: ExpectedV4Tensor) -> dict[str, tuple[str, Shape]]:
     if entry.format == "FP8":
         tiles = ceil(rows / entry.tile), ceil(columns / entry.tile)
         return {name: ("F8_E4M3", entry.shape), scale_of(name): ("F8_E8M0", tiles)}
-    return {name: ("I8", (rows, columns // 2)), scale_of(name): ("F8_E8M0", (rows, ceil(columns / FP4_RUN)))}
+    return {name: ("I8", (rows, columns // 2)), scale_of(name): ("F8_E8M0", (rows, ceil(columns / FP4_GROUP_SIZE)))}
 
 
 def scale_of(name: str) -> str:

@@ -24,18 +24,18 @@ _DTYPES = {"F32": torch.float32, "F16": torch.float16, "BF16": torch.bfloat16}
 class V4WeightLoader:
     """Loads the tensors `stored`, which `V4Checkpoint` has checked, onto a device.
 
-    `dtype` is the type of the activations that large matrices multiply. `tile` is the size of FP8's tiles, and `narrow`
-    gives the experts 8-bit activations on a CPU.
+    `dtype` is the type of the activations that large matrices multiply. `tile` is the size of FP8's tiles, and
+    `int8_inputs` gives the experts 8-bit activations on a CPU.
     """
 
     def __init__(
-        self, stored: Mapping[str, RawTensor], device: torch.device, dtype: torch.dtype, tile: int, narrow: bool
+        self, stored: Mapping[str, RawTensor], device: torch.device, dtype: torch.dtype, tile: int, int8_inputs: bool
     ) -> None:
         self._stored = stored
         self.device = device
         self.dtype = dtype
         self._tile = tile
-        self._narrow = narrow
+        self._int8_activations = int8_inputs
 
     def floats(self, name: str, rows: range | None = None) -> Tensor:
         """Load a small tensor in fp32."""
@@ -51,7 +51,7 @@ class V4WeightLoader:
         dtype = self.dtype
         return linear if dtype is torch.float32 else lambda x: linear(x.to(dtype)).float()
 
-    def in_groups(self, name: str, groups: int) -> Product:
+    def grouped_matrix(self, name: str, groups: int) -> Product:
         """Return a grouped linear layer, where each of `groups` equal parts of the input has its own rows."""
         rows_per_group = self._stored[name].shape[0] // groups
         parts = [
@@ -80,7 +80,7 @@ class V4WeightLoader:
         quantised = [
             [(self._stored[name].data, self._stored[scale_of(name)].data) for name in expert] for expert in names
         ]
-        return CodedExperts(quantised, local_experts.start, limit, self.device, self.dtype, self._narrow)
+        return CodedExperts(quantised, local_experts.start, limit, self.device, self.dtype, self._int8_activations)
 
     def _linear(self, name: str, rows: range) -> Product:
         part = self._stored[name].rows(rows)

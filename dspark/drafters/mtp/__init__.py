@@ -1,1 +1,1 @@
-"""The MTP head that a target brings: where its files are, its network, and how it drafts in a worker."""
+"""A target's built-in MTP head: finding its files, its network, and drafting with it in a worker."""

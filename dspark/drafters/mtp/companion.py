@@ -2,9 +2,9 @@
 
 A GGUF that has the head itself, as its last block with the tensors `nextn.*`, needs no companion.
 
-- On the hub, a companion has `mtp-` in its name, or lies in a folder `MTP/`. The file in the nearest folder and in the
-  most similar quantisation wins.
-- On disk, it lies in the model's folder, or in an `MTP/` in or beside that. A folder can hold many models, so the file
+- On the hub, a companion has `mtp-` in its name, or is in a folder `MTP/`. The nearest folder wins, and then
+  the most similar quantisation.
+- On disk, it is in the model's folder, or in an `MTP/` in or beside that. A folder can hold many models, so the file
   must also have the model's final norm, which the converter copies and no quantiser changes. Qwen4 has no final norm,
   so its file must be named `mtp-MODEL`.
 
@@ -61,7 +61,7 @@ class Companion:
 
     @cached_property
     def file(self) -> GgufFile:
-        """The file or its header. A hub without byte ranges sends all of it. Raises ModelConfigError."""
+        """The file on disk, or else its header, if the hub serves byte ranges. Raises ModelConfigError."""
         if self.located is None:
             return GgufFile(self.path)
         with self.located.named():
@@ -76,7 +76,7 @@ def list_companions(
     `method` is the prefix of their names. `belongs` replaces `is_head_of` as the test of whether a file on disk
     belongs to this model.
     """
-    if model.awaited and (listed := model.awaited.listed):
+    if model.awaited and (listed := model.awaited.listed):  # The model itself is not downloaded yet.
         for name in ranked(listed.files, model.awaited.weights[0], method):
             yield Companion(listed.snapshot / name, partial(_locate_in, listed, name))
     elif hub.NAME.fullmatch(model.name) and not hub.on_disk(model.name):
@@ -128,7 +128,7 @@ def _list_on_disk(model: SourceOutline, method: str, belongs: Callable[[GgufFile
         try:
             is_of_model = belongs(candidate.file)
         except ModelConfigError:
-            # Any file may lie there, so only a file with this model's name is worth a message.
+            # An unreadable file is yielded, and so reported, only if it is named after this model.
             is_of_model = is_named_after(candidate.path.name, model.path.name, method)
         if is_of_model:
             yield candidate
@@ -142,13 +142,14 @@ def is_named_after(name: str, model_name: str, method: str) -> bool:
 def ranked(names: Iterable[str], model: str, method: str = _MTP) -> list[str]:
     """Return the names that could be the model's companion, best first.
 
-    A candidate lies in the model's folder or above it, or in the method's folder there. The nearest comes first, and
+    A candidate is in the model's folder or above it, or in the method's folder there. The nearest comes first, and
     ties go to a file that is named after the model, and then to the quantisation that is most like the model's.
     """
     folders: list[PurePosixPath | None] = list(PurePosixPath(model).parents)
     tag, bits = _quantization_of(model)
 
     def folder_of(name: str) -> PurePosixPath | None:
+        """Return the model folder that this companion would belong to, or None if the name is no companion's."""
         path = PurePosixPath(name)
         if path.name.startswith("."):  # such as the `._NAME` of macOS
             return None
@@ -189,13 +190,13 @@ def is_head_of(model: SourceOutline, file: GgufFile) -> bool:
         [as_floats(norm) for _, norm in named_tensors]
         for named_tensors in (file.outside_layers(_FINAL_NORM_NAMES), model.stored(_FINAL_NORM_NAMES))
     )
-    if not (head_norm and model_norm):  # such a model has no last norm, or keeps it from its head's file
+    if not (head_norm and model_norm):  # The model or the head's file has no final norm.
         return has_head(file) and is_named_after(file.path.name, model.path.name, _MTP)
     return has_head(file) and np.array_equal(head_norm, model_norm)
 
 
 def _list_on_hub(repository: str, model: Path, method: str = _MTP) -> list[Companion]:
-    """Return the companions of `model`, which lies in a snapshot folder that is named after its commit.
+    """Return the companions of `model`, which is in a snapshot folder that is named after its commit.
 
     Their names are noted on disk, so that the hub is asked again only for a companion that is not downloaded.
     """
@@ -215,12 +216,8 @@ def _list_on_hub(repository: str, model: Path, method: str = _MTP) -> list[Compa
         names = note_path.read_text("utf-8").splitlines()
     except OSError, ValueError:
         if (listed := list_files()) is None:
-            downloaded_names = (
-                companion_name
-                for companion_name in ranked(cached_names, model_name, method)
-                if hub_cache.is_whole(snapshot, companion_name)
-            )
-            return [Companion(snapshot / companion_name) for companion_name in downloaded_names]
+            candidates = ranked(cached_names, model_name, method)
+            return [Companion(snapshot / name) for name in candidates if hub_cache.is_whole(snapshot, name)]
         names = ranked(listed.files, model_name, method)
         if method == _MTP:  # the stored note of a head has one name
             names = names[:1]
@@ -236,11 +233,8 @@ def _list_on_hub(repository: str, model: Path, method: str = _MTP) -> list[Compa
         return _locate_in(listed, file)
 
     return [
-        Companion(
-            snapshot / companion_name,
-            None if hub_cache.is_whole(snapshot, companion_name) else partial(locate, companion_name),
-        )
-        for companion_name in names
+        Companion(snapshot / name, None if hub_cache.is_whole(snapshot, name) else partial(locate, name))
+        for name in names
     ]
 
 

@@ -4,14 +4,14 @@ That input predicts the token at p + 2, so a request's last tap has to wait for 
 computes all waiting positions, the last of them with the last committed token, and gives the first draft. Each further
 pass computes one position, from the previous draft and the head's last hidden state.
 
-Taps are a function of the text, so the head has a prefix cache that is keyed by tokens, as a draft model has
-(`small_model.contexts`). Because of the shift, a cached text lacks the first token, which joins the cache's *scope*
-instead: the key that two requests must share to reuse entries. An entry that was computed from the head's hidden state
-is keyed by `~token`. It is therefore never mistaken for an entry from the target's tap, even if its draft is accepted.
+Taps are a function of the text, so the head has a prefix cache that is keyed by tokens (`small_model.contexts`). The
+head's inputs begin with the second token, so the first token goes into the cache's *scope*: the key that two requests
+must share to reuse entries. A draft's entry is computed from the head's hidden state instead of a tap. It is keyed by
+the negative number `~token`, so it is never reused as a committed token's entry.
 
-The server sends no taps for positions that it expects to be cached from an earlier request. If they have been evicted,
-one round has no drafts, and the server sends all its taps again. If the first two ids of two images agree by chance,
-one entry of the wrong image is reused, which can change a draft but not the text.
+The verifier sends no taps for positions that it expects to be cached from an earlier request. If they have been
+evicted, one round has no drafts, and the verifier sends all taps again. Two images whose first two ids agree by chance
+share one entry, which can change a draft but not the output.
 
 `dspark.drafters.kind` describes slots, chains and the drafter's methods.
 """
@@ -33,8 +33,8 @@ from dspark_proto import EMPTY_DIGEST, prefix_digest
 if TYPE_CHECKING:
     from dspark.drafters.mtp.packed import PackedMtp
 
-ROWS_PER_TOKEN = 4
-"""The number of the head's positions that cost as much as one token of a small draft model. The head has one layer."""
+ROWS_PER_DRAFT_MODEL_TOKEN = 4
+"""Prefilling this many positions of the one-layer head takes as long as one token of a small draft model."""
 _NO_TAPS = np.empty((0, 0), np.uint16)
 _NO_LOGITS = np.empty((0, 0), np.float32)
 
@@ -52,10 +52,10 @@ class _Request:
     token_count: int = 0
     """The number of tokens that the window has received."""
     expects_cached_prefix: bool = False
-    """Whether the KV entries before `first` have yet to be found in the prefix cache."""
+    """Whether the KV entries before `taps_start` have yet to be found in the prefix cache."""
     taps: bytearray = field(default_factory=bytearray)
-    """The bf16 taps from position `first` on."""
-    first: int = 0
+    """The bf16 taps from position `taps_start` on."""
+    taps_start: int = 0
     hidden: Hidden | None = None
     """The head's output in its last pass."""
 
@@ -90,23 +90,22 @@ class _NetworkAdapter:
         hidden = self._network.forward(cache, [_head_input(*pair) for pair in pairs], input_hidden, logit_rows or ())
         for index, (request, segment) in enumerate(pairs):
             request.hidden = hidden[index : index + 1].copy()
-            # The last row is computed again if its round is asked for twice.
-            first = min(segment.start + len(segment.tokens), request.token_count - 1)
-            del request.taps[: 2 * self._tap_width * (first - request.first)]
-            request.first = first
+            # Drop the computed taps, but keep the last one: it is needed again if its round is requested twice.
+            taps_start = min(segment.start + len(segment.tokens), request.token_count - 1)
+            del request.taps[: 2 * self._tap_width * (taps_start - request.taps_start)]
+            request.taps_start = taps_start
         return ForwardResult(self._network.logits(self.ids) if logit_rows else _NO_LOGITS, _NO_TAPS)
 
     def _input_hidden(self, request: _Request, segment: Segment) -> Hidden:
         """Return a segment's input hidden states: the head's last output for a draft, or else the target's taps."""
-        if segment.tokens[0] < 0:
+        if segment.tokens[0] < 0:  # a draft, as `~token`
             assert request.hidden is not None
             return request.hidden
         row_bytes = 2 * self._tap_width
         rows = len(segment.tokens)
-        start = (segment.start - request.first) * row_bytes
-        return bf16_to_float32(
-            np.frombuffer(request.taps[start : start + rows * row_bytes], np.uint16).reshape(rows, self._tap_width)
-        )
+        start = (segment.start - request.taps_start) * row_bytes
+        taps = np.frombuffer(request.taps[start : start + rows * row_bytes], np.uint16)
+        return bf16_to_float32(taps.reshape(rows, self._tap_width))
 
 
 def _head_input(request: _Request, segment: Segment) -> HeadRows:
@@ -114,7 +113,12 @@ def _head_input(request: _Request, segment: Segment) -> HeadRows:
     tokens = [~segment.tokens[0]] if is_draft else segment.tokens
     draft_count = segment.start - request.token_count + 1 if is_draft else 0
     return HeadRows(
-        segment.slot, segment.start, tokens, segment.rollback_floor, draft=draft_count, opening=request.first_token
+        segment.slot,
+        segment.start,
+        tokens,
+        segment.rollback_floor,
+        draft_count=draft_count,
+        first_token=request.first_token,
     )
 
 
@@ -146,7 +150,7 @@ class MtpDrafter(ModelSlots):
     """
 
     works_ahead = False
-    slice_tokens = ROWS_PER_TOKEN * ModelSlots.slice_tokens
+    slice_tokens = ROWS_PER_DRAFT_MODEL_TOKEN * ModelSlots.slice_tokens
 
     def __init__(
         self,
@@ -180,15 +184,15 @@ class MtpDrafter(ModelSlots):
 
     def add_taps(self, slot: int, first: int, taps: Taps) -> None:
         request = self._requests[slot]
-        if not taps.shape[1]:
-            request.first = first + len(taps) - request.start
+        if not taps.shape[1]:  # Taps of width 0 say that the verifier expects these positions to be cached.
+            request.taps_start = first + len(taps) - request.start
             request.expects_cached_prefix = True
             request.taps.clear()
             self._prefill_queue.pop(slot, None)
             return
         if taps.shape[1] != self._tap_width:
             raise ValueError(f"a row of taps has {taps.shape[1]} values, not {self._tap_width}")
-        if request.expects_cached_prefix and self._contexts.take_line(slot) < request.first:
+        if request.expects_cached_prefix and self._contexts.reserve_line(slot) < request.taps_start:
             raise ContextError("the rows of a request's earlier turns are gone, so its verifier sends them again")
         request.expects_cached_prefix = False
         request.taps += taps.tobytes()
@@ -230,18 +234,17 @@ class MtpDrafter(ModelSlots):
 
     def next_logits(self, chains: Sequence[DraftChain]) -> Iterator[DraftOutput | None]:
         tails = {
-            candidate.slot: [candidate.tokens[0], *(~draft for draft in candidate.tokens[1:])]
-            for candidate in chains
-            if self._fits(candidate)
+            chain.slot: [chain.tokens[0], *(~draft for draft in chain.tokens[1:])]
+            for chain in chains
+            if self._fits(chain)
         }
-        logits_by_slot = (
-            dict(zip(tails, self._contexts.logits(list(tails.items())).logits, strict=True)) if tails else {}
-        )
+        rows = self._contexts.logits(list(tails.items())).logits if tails else ()
+        logits_by_slot = dict(zip(tails, rows, strict=True))
         for chain in chains:
             yield self._predict(chain, logits_by_slot[chain.slot]) if chain.slot in logits_by_slot else None
 
     def _backlog(self, slot: int) -> int:
-        return super()._backlog(slot) // ROWS_PER_TOKEN
+        return super()._backlog(slot) // ROWS_PER_DRAFT_MODEL_TOKEN
 
     def _fits(self, chain: DraftChain) -> bool:
         """Return whether the request's context is complete and has space for another draft."""
@@ -251,6 +254,5 @@ class MtpDrafter(ModelSlots):
 
     def _predict(self, chain: DraftChain, batch_logits: Logits) -> DraftOutput:
         logits, ids = self._shortlists.select(chain.slot, batch_logits)
-        return DraftOutput(
-            logits, estimate_confidence_logit(logits, chain.policy, self._scratch[: len(logits)]), ids=ids
-        )
+        confidence_logit = estimate_confidence_logit(logits, chain.policy, self._scratch[: len(logits)])
+        return DraftOutput(logits, confidence_logit, ids=ids)

@@ -1,7 +1,7 @@
 """The drafter kind `mtp`: a model's built-in head for multi-token prediction, in the layout of Qwen3.5 and later.
 
 This module implements `dspark.drafters.kind.DrafterKind`, which describes the methods. It describes a head to the
-*verifier* (the server), and loads it in a *worker* (the drafting process). HELLO is the handshake between the two.
+verifier, and loads it in a worker. A *companion* is a separate GGUF with the head, next to the model's.
 
 `--drafter mtp:MODEL` names a model's head. Without the prefix, the whole model would be a draft model.
 """
@@ -14,10 +14,10 @@ import numpy as np
 
 from dspark.drafters.draft_window import limit_to_window
 from dspark.drafters.kind import Drafter, LoadSettings, RequiredTensors, final_tap_width
-from dspark.drafters.mtp import companion, network
+from dspark.drafters.mtp import companion, network, stored
 from dspark.drafters.mtp.drafter import MtpDrafter
 from dspark.drafters.mtp.round_cost import estimate_logit_cost
-from dspark.drafters.mtp.stored import KNOWN, GgufHead, StoredHead, head_of, needs_of, with_shared_matrices
+from dspark.drafters.mtp.stored import GgufHead, StoredHead, head_of, required_tensors_of, with_shared_matrices
 from dspark.hub import hub
 from dspark.models.config import DecoderConfig, ModelConfigError, TargetSizes
 from dspark.models.engines.engine import ModelEngineOptions
@@ -34,7 +34,7 @@ METHOD = "mtp"
 PREFIX = f"{METHOD}:"
 SPELLINGS = ("qwen3_5_mtp", "qwen3_next_mtp")
 """vLLM's names for this method."""
-OTHER_LAYOUT = f"{KNOWN}: for all of them use {METHOD}"
+OTHER_LAYOUT = f"{stored.KNOWN_HEADS}: for all of them use {METHOD}"  # advice for an unknown MTP method
 MAX_DEPTH = 16
 DEFAULT_DEPTH = 3
 STOP_BELOW = 0.3
@@ -49,8 +49,8 @@ ONE_RANK = "an MTP head is one layer, and runs on one rank: give its worker --te
 class MtpSpec:
     """The `DrafterSpec` of an MTP head.
 
-    `place` tells the user where the head is stored. `digest` covers only the ends of its files. `sizes` describes its
-    one layer, with tied embeddings if the target has them.
+    `place` tells the user where the head is stored. `digest` is a fast hash of only the ends of its files. `sizes`
+    describes its one layer, with tied embeddings if the target has them.
     """
 
     location: Path
@@ -72,7 +72,7 @@ class MtpSpec:
 
     @property
     def pinned_location(self) -> Path:
-        """The drafter's name without a search for a companion file, which could find another file later, or none."""
+        """The drafter's name, with any companion's exact path, since a later search might find another file."""
         return Path(f"{PREFIX}{self.companion_path}") if self.companion_path else self.location
 
     def footprint(self, options: ModelEngineOptions) -> Footprint:
@@ -82,17 +82,17 @@ class MtpSpec:
         """Do nothing, because a verifier needs only the head's digest."""
 
     def needs(self, target: TargetOutline) -> RequiredTensors:
-        return needs_of(_find_head(self.location.as_posix(), in_parts=not target.digest_whole_files), target)
+        return required_tensors_of(_find_head(self.location.as_posix(), in_parts=not target.digest_whole_files), target)
 
     def compatibility(self, target: TargetOutline, tokenizer_hash: bytes) -> Compatibility:
-        """Return the identity for HELLO. The token map covers all tokens, even if the worker computes fewer logits."""
-        digest_whole_files = target.digest_whole_files
+        """Return the identity for the handshake. It lists all tokens, even if the worker computes fewer logits."""
+        digest = self.digest
+        if target.digest_whole_files:
+            digest = _find_head(self.pinned_location.as_posix(), in_parts=False).identity(whole_files=True)
         return Compatibility(
             vocab_size=self.vocab_size,
             token_map_hash=token_map_hash(np.arange(self.vocab_size)),
-            draft_identity=_find_head(self.pinned_location.as_posix(), in_parts=False).identity(True)
-            if digest_whole_files
-            else self.digest,
+            draft_identity=digest,
             target_identity=target.identity(),
             tokenizer_hash=tokenizer_hash,
             tap_layers=self.target_layer_ids,
@@ -114,7 +114,7 @@ def inside(target_name: str, target: TargetOutline, revision: str | None = None)
 
 def claims(where: str) -> bool:
     path = Path(where).expanduser()
-    if "mtp" in where.lower() and is_gguf(path):  # the name spares most files a reading of their header
+    if "mtp" in where.lower() and is_gguf(path):  # Checking the name first avoids reading most headers.
         with suppress(ModelConfigError):
             return companion.is_companion(GgufFile(path))
     return where.startswith(PREFIX)
@@ -170,7 +170,7 @@ def _build_spec(where: str, head: StoredHead, target: DecoderConfig | TargetSize
                 "a head drafts only for its own model and for fine-tunes of that"
             )
     head.warn_of_fields()
-    digest = head.identity(False)
+    digest = head.identity(whole_files=False)
     sizes = replace(config, tied_embeddings=target.tied_embeddings)
     spec = MtpSpec(Path(where), head.place, config.vocab_size, tap_width, config.max_context, digest, sizes)
     if isinstance(head, GgufHead) and head.file is not head.model.gguf:
@@ -181,7 +181,7 @@ def _build_spec(where: str, head: StoredHead, target: DecoderConfig | TargetSize
 def _count_rotated_head_bytes(head: StoredHead) -> float | None:
     """Return the packed size of a rotated GGUF's head with its shared matrices, or None for any other head.
 
-    Such models have about 2 bits per weight, so the usual estimate of 8 would drop the head from plans that it fits.
+    Such models have about 2 bits per weight, so the usual estimate of 8 would reject a head that fits in memory.
     """
     if not isinstance(head, GgufHead) or not head.config.hadamard_rotation:
         return None

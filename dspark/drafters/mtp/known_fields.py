@@ -1,4 +1,4 @@
-"""Finds the fields about an MTP head that dspark does not obey.
+"""Finds the config fields of an MTP head that dspark ignores, so that the user can be warned of them.
 
 A head has no configuration of its own. Its fields are those of its model that have `mtp` or `nextn` in their names.
 dspark always computes it as one of the model's attention layers, on the model's final hidden state.
@@ -11,8 +11,8 @@ from typing import Any
 from dspark.drafters.ignored import unknown_fields
 from dspark.models.files.gguf_container import GgufContainer
 
-_ABOUT_HEAD = re.compile(r"(?:^|[._])(?:mtp|nextn)(?:[._]|$)")
-_SHOWN_BY_TENSORS = frozenset(
+_HEAD_FIELD_NAME = re.compile(r"(?:^|[._])(?:mtp|nextn)(?:[._]|$)")
+_IMPLIED_BY_TENSORS = frozenset(
     {
         "mtp_num_hidden_layers",
         "num_mtp_layers",
@@ -24,17 +24,17 @@ _SHOWN_BY_TENSORS = frozenset(
     }
 )
 _LAYER_TYPE_FIELDS = ("mtp_layer_types", "mtp.layer_types")
-_COMPUTED_LAYER_TYPES = (["full_attention"], ["indexed_attention"])
+_SUPPORTED_LAYER_TYPES = (["full_attention"], ["indexed_attention"])
 _KNOWN_IN_GGUF = ("nextn_predict_layers",)
 
 
 def ignored_fields(config_json: Mapping[str, Any], rope_theta: float) -> list[str]:
-    """Return the paths of such fields in a config.json. `rope_theta` is the one with which the head is computed."""
-    fields = {name: value for name, value in config_json.items() if _ABOUT_HEAD.search(name)}
+    """Return the paths of the ignored fields in a config.json. `rope_theta` is the value that dspark uses."""
+    fields = {name: value for name, value in config_json.items() if _HEAD_FIELD_NAME.search(name)}
     if isinstance(fields.get("mtp"), dict):  # as in Qwen4
         section = fields.pop("mtp")
         fields |= {f"mtp.{name}": value for name, value in section.items()}
-    known = {*_SHOWN_BY_TENSORS, *(name for name in _LAYER_TYPE_FIELDS if fields.get(name) in _COMPUTED_LAYER_TYPES)}
+    known = {*_IMPLIED_BY_TENSORS, *(name for name in _LAYER_TYPE_FIELDS if fields.get(name) in _SUPPORTED_LAYER_TYPES)}
     if fields.get("mtp.rope_theta") == rope_theta:
         known.add("mtp.rope_theta")
     names = unknown_fields(fields, known)
@@ -44,7 +44,7 @@ def ignored_fields(config_json: Mapping[str, Any], rope_theta: float) -> list[st
 
 
 def ignored_keys(container: GgufContainer) -> list[str]:
-    """Return such keys of a GGUF. llama.cpp reads no more of them than dspark does."""
+    """Return the ignored MTP keys in a GGUF's metadata. llama.cpp ignores them too."""
     prefix = f"{container.required('general.architecture')}."
     keys = (key.removeprefix(prefix) for key in container.keys_under(prefix))
-    return [prefix + key for key in keys if _ABOUT_HEAD.search(key) and key not in _KNOWN_IN_GGUF]
+    return [prefix + key for key in keys if _HEAD_FIELD_NAME.search(key) and key not in _KNOWN_IN_GGUF]

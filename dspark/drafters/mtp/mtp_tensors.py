@@ -33,7 +33,7 @@ _CHECKPOINT_RENAMES = {
     "pre_fc_norm_embedding": "join_embedding_norm",
     "pre_fc_norm_hidden": "join_hidden_norm",
 }
-"""The modules that are renamed, each with its weights and scales."""
+"""dspark's name of each module that checkpoints name differently."""
 _GGUF_RENAMES = {
     "nextn.eh_proj.weight": _JOIN,
     "nextn.enorm.weight": "model.join_embedding_norm.weight",
@@ -56,7 +56,8 @@ def in_checkpoint(target_config_json: Fields, files: Iterable[Path]) -> dict[str
     """Read the head from safetensors `files`, which must include all its tensors."""
     family = families.of_directory(target_config_json)
     raw_tensors = {}
-    for file in files if family.mtp else ():
+    head_files = files if family.mtp else ()
+    for file in head_files:
         for name, tensor in safetensors_file.raw(file).items():
             leading_part, separator, suffix = name.partition(DRAFTER_PREFIX)
             if separator and leading_part in ("", "model."):

@@ -1,12 +1,12 @@
 """The interface of an MTP head's network, and the choice of the engine that computes it.
 
-The head joins a token with the hidden state before it, and applies one causal layer and a norm. The result is the
-hidden state that predicts the next token. Within the context, the input hidden states are the target's. Along a chain
-of drafts they are the head's own.
+The head projects a token's embedding together with the hidden state before it, and applies one causal layer and a norm.
+The result is the hidden state that predicts the next token. Within the context, the input hidden states are the
+target's. Along a chain of drafts they are the head's own.
 
 In a model with several residual streams, such as Qwen4, a hidden state is all streams side by side. Each stream is
-normed alone, as in transformers and llama.cpp, and joined with the token. A mixer takes the place of the last norm, and
-only the LM head sees its output.
+normed alone, as in transformers and llama.cpp, and joined with the token. A *mixer* that combines the streams replaces
+the last norm, and only the LM head reads its output.
 
 *Taps* are the target's hidden states, in bf16. The *packed* engine is dspark's C code for CPUs.
 """
@@ -38,19 +38,16 @@ _INT8_WEIGHT_BYTES = 34 / 32
 class HeadRows(Segment):
     """One request's input to a pass of the head.
 
-    `draft` is the number of drafts in its chain so far. If that is 0, the input hidden states are the target's taps.
-    `opening` is the token before position 0.
+    `draft_count` is the number of its drafts so far in this round. If that is 0, the input hidden states are the
+    target's taps. `first_token` is the text's first token, which precedes the head's position 0.
     """
 
-    draft: int = 0
-    opening: int = 0
+    draft_count: int = 0
+    first_token: int = 0
 
 
 class HeadSizes(Protocol):
-    """The sizes that the drafter needs.
-
-    `residual_width` is the width of the taps, and `experts` is None unless the head's layer is MoE.
-    """
+    """The sizes that the drafter needs. `residual_width` is the taps' width, and `experts` is None without MoE."""
 
     @property
     def residual_width(self) -> int: ...
@@ -63,7 +60,6 @@ class HeadSizes(Protocol):
 
 
 def bf16_to_float32(taps: Taps) -> Hidden:
-    """Convert bf16 taps to float32."""
     return (taps.astype(np.uint32) << 16).view(np.float32)
 
 
@@ -92,7 +88,7 @@ def load(
 ) -> MtpNetwork:
     """Build the network. `stored` must include the embedding, and `HEAD` unless the two are tied."""
     config = replace(config, tied_embeddings=HEAD not in stored)
-    if _is_compiled(config, options):
+    if _uses_packed_engine(config, options):
         from dspark.drafters.mtp.packed import PackedMtp
 
         return PackedMtp(config, stored, options, positions)
@@ -108,7 +104,7 @@ def footprint(
 
     Without `packed_weight_bytes`, packed weights are assumed to have 8 bits, although a GGUF's may have fewer.
     """
-    is_packed = options.packed and _is_compiled(config, options)
+    is_packed = options.packed and _uses_packed_engine(config, options)
     value_bytes = 2 if is_packed or options.dtype == "bf16" else 4
     parameter_count = sum(map(math.prod, mtp_shapes(config).values()))
     parameter_count += (1 if config.tied_embeddings else 2) * config.vocab_size * config.hidden_size
@@ -118,7 +114,7 @@ def footprint(
         weight_bytes=packed_weight_bytes if is_packed else parameter_count * value_bytes,
         position_bytes=2 * config.key_elements_per_token * value_bytes + config.index_bytes_per_token(value_bytes),
         cache_grows=options.packed,
-        has_kv_pool=_is_compiled(config, options),
+        has_kv_pool=_uses_packed_engine(config, options),
         on_gpu=options.device != "cpu",
     )
 
@@ -131,6 +127,6 @@ def count_packed_bytes(tensors: Iterable[StoredTensor]) -> float:
     )
 
 
-def _is_compiled(config: DecoderConfig, options: ModelEngineOptions) -> bool:
+def _uses_packed_engine(config: DecoderConfig, options: ModelEngineOptions) -> bool:
     may_pack = options.device == "cpu" and options.dtype != "bf16" and options.engine != "torch"
     return may_pack and native_support.obstacle(config) is None

@@ -35,7 +35,7 @@ _JOIN_PREFIX = "model.join"
 
 
 class _Outputs(NamedTuple):
-    """The hidden states and LM head inputs of a pass's output rows, and whether all its rows are finite."""
+    """The hidden states and the LM head's inputs at a pass's output rows, and whether all its rows are finite."""
 
     hidden: Tensor
     head_input: Tensor
@@ -66,6 +66,7 @@ class _OneStream:
             ids, positions, rows = map(torch.from_numpy, _in_segment_order(segments, output_rows))
             attention = RaggedAttention(cache, segments)
         else:
+            # On a GPU, `lay_out` reorders the tokens for batched attention, so the hidden states must follow them.
             ids, positions, attention, batch_indices, rows, _ = lay_out(cache, segments, output_rows, self._staging)
             input_hidden = torch.empty_like(input_hidden).index_copy_(0, batch_indices, input_hidden)
         parts = self._embedding_norm(self._embedding[ids]), self._hidden_norm(input_hidden)
@@ -149,7 +150,7 @@ class TorchMtp:
         outputs = self._layers(cache, segments, uploaded.to(self._dtype), output_rows)
         self._head_input = outputs.head_input
         hidden, is_finite = self._hidden_staging.download(outputs.hidden.float(), outputs.is_finite)
-        if not is_finite:
+        if not is_finite:  # These slots may now hold NaNs, and must be cleared before they are reused.
             cache.spoiled.update(segment.slot for segment in segments)
         return hidden
 

@@ -51,18 +51,18 @@ class PackedMtp(PackedNetwork):
             threads=options.threads,
         )
         self.forget_file()
-        self._number_bytes = 2 if options.packed else 4
-        # A pass gives hidden states only together with logits, so its LM head is cut to the minimum size.
+        self._kv_element_bytes = 2 if options.packed else 4
+        # A pass always computes logits with its hidden states. So it gets a minimal LM head, and `_head` the real one.
         self._head = Matrix.from_buffer_copy(self._network.lm_head)
         self._network.lm_head.out_features = self._network.vocab_size = min(BLOCK, config.vocab_size)
         self._matmul_args = MatmulArgs(self._head)
-        self._part_scratch = AlignedBuffer(np.uint8)
+        self._matmul_scratch = AlignedBuffer(np.uint8)
         self._range_logits = AlignedBuffer(np.float32)
         self._joined_logits = AlignedBuffer(np.float32)
 
     def new_cache(self, slots: int, length: int) -> PackedCache:
         columns = PANEL_COLUMNS[self.panels.code]
-        return PackedCache(self.config, slots, length, number_bytes=self._number_bytes, columns=columns)
+        return PackedCache(self.config, slots, length, number_bytes=self._kv_element_bytes, columns=columns)
 
     def copy_kv(self, cache: PackedCache, source: int, slot: int, count: int) -> None:
         cache.copy_rows(source, slot, count)
@@ -94,7 +94,7 @@ class PackedMtp(PackedNetwork):
             lm_head_slice.out_features = len(id_range)
             matmul_args.y = self._range_logits.address + 4 * start
             while scratch_bytes := multiply(self.panels.code, matmul_args, self.threads):
-                self._part_scratch.lend(matmul_args, scratch_bytes)
+                self._matmul_scratch.lend(matmul_args, scratch_bytes)
         if rows == 1:  # only the last range can have padding
             return output_buffer[None, :width]
         range_logits = [output_buffer[start:end].reshape(rows, -1) for start, end in pairwise(starts)]

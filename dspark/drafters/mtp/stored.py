@@ -1,6 +1,6 @@
 """Finds a model's MTP head, without reading any weights, and the target's matrices that the head shares.
 
-The head lies in the model's safetensors, in its GGUF, or in a *companion*: a separate GGUF beside the model. Most heads
+The head is in the model's safetensors, in its GGUF, or in a *companion*: a separate GGUF beside the model. Most heads
 have no embedding and LM head, and use the target's. A `TargetOutline` is a stub of a model that gives those tensors
 without loading, or even downloading, the rest.
 """
@@ -8,7 +8,7 @@ without loading, or even downloading, the rest.
 import re
 from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, NamedTuple
 
 from dspark.drafters import ignored
 from dspark.drafters.kind import RequiredTensors
@@ -36,7 +36,9 @@ from dspark.targets.outline import (
 )
 
 EMBEDDING = "model.embed_tokens.weight"
-KNOWN = "dspark runs the heads of Qwen3.5 and its successors, and from a GGUF those that llama.cpp has a graph for"
+KNOWN_HEADS = (
+    "dspark runs the heads of Qwen3.5 and its successors, and from a GGUF those that llama.cpp has a graph for"
+)
 _LAYER_COUNT_FIELDS = ("num_nextn_predict_layers", "mtp_num_hidden_layers")
 _QUANTISED_NAME = re.compile(r"scale|qweight|weight_packed")
 
@@ -47,10 +49,7 @@ class NoHeadError(ModelConfigError):
 
 @dataclass(frozen=True, slots=True)
 class CheckpointHead:
-    """A head in the safetensors files of `model`.
-
-    `config_json` is that model's config.json, and `config` describes the head.
-    """
+    """A head in the safetensors files of `model`. `config_json` describes that model, and `config` the head."""
 
     model: TargetOutline
     files: ModelFiles
@@ -64,7 +63,6 @@ class CheckpointHead:
 
     @property
     def prefixes(self) -> tuple[str, ...]:
-        """The prefixes of the names of the head's tensors."""
         return (DRAFTER_PREFIX,)
 
     def warn_of_fields(self) -> None:
@@ -107,6 +105,15 @@ class GgufHead:
 StoredHead = CheckpointHead | GgufHead
 
 
+class _SharedMatrix(NamedTuple):
+    """An embedding or LM head that the MTP head calls `name`, and takes from `model`, where it is `stored_name`."""
+
+    name: str
+    stored_name: str
+    model: TargetOutline
+    tensor: StoredTensor
+
+
 def head_of(model: TargetOutline) -> StoredHead:
     """Find a model's head, which may download a companion file.
 
@@ -124,15 +131,15 @@ def with_shared_matrices(head: StoredHead, target: TargetOutline) -> dict[str, S
     If the target's matrices are quantised in a way that only another engine reads, they come from the head's model.
     """
     tensors = head.tensors()
-    return tensors | {name: matrix for name, _, _, matrix in _shared_matrices(head, tensors, target)}
+    return tensors | {matrix.name: matrix.tensor for matrix in _shared_matrices(head, tensors, target)}
 
 
-def needs_of(head: StoredHead, target: TargetOutline) -> RequiredTensors:
-    """Return the tensors that `with_shared_matrices` reads, for a paired machine to fetch."""
+def required_tensors_of(head: StoredHead, target: TargetOutline) -> RequiredTensors:
+    """Return the tensors that `with_shared_matrices` reads, for a machine in `dspark join` to fetch."""
     shared_matrices = list(_shared_matrices(head, head.tensors(), target))
     prefixes = head.prefixes
     is_target_tensor, is_model_tensor = (
-        tensor_filter(outline, [stored_name for _, stored_name, model, _ in shared_matrices if model is outline])
+        tensor_filter(outline, [matrix.stored_name for matrix in shared_matrices if matrix.model is outline])
         for outline in (target, head.model)
     )
     path = head.file.path if isinstance(head, GgufHead) else path_of(head.model)
@@ -141,21 +148,17 @@ def needs_of(head: StoredHead, target: TargetOutline) -> RequiredTensors:
     )
 
 
-def _shared_matrices(
-    head: StoredHead, tensors: Collection[str], target: TargetOutline
-) -> Iterator[tuple[str, str, TargetOutline, StoredTensor]]:
-    """Find the embedding and the LM head, if the MTP head lacks them.
-
-    Yield each matrix's name in the network, its name in the model that has it, that model, and the tensor.
-    """
+def _shared_matrices(head: StoredHead, tensors: Collection[str], target: TargetOutline) -> Iterator[_SharedMatrix]:
+    """Yield the embedding and the LM head, if the MTP head's `tensors` lack them."""
     shape = (head.config.vocab_size, head.config.hidden_size)
     tied = is_tied(target)
     reuses_embedding = tied and EMBEDDING not in tensors
-    for name in (name for name in (EMBEDDING, HEAD) if name not in tensors and not (name == HEAD and reuses_embedding)):
+    needed_names = (EMBEDDING,) if reuses_embedding else (EMBEDDING, HEAD)
+    for name in (name for name in needed_names if name not in tensors):
         stored_name = EMBEDDING if tied else name
         for model in (target, head.model):
             if matrix := _matrix(model, stored_name, shape):
-                yield name, stored_name, model, matrix
+                yield _SharedMatrix(name, stored_name, model, matrix)
                 break
         else:
             raise ModelConfigError(
@@ -235,5 +238,5 @@ def _in_gguf(model: SourceOutline, model_file: GgufFile) -> GgufHead:
 def _unsupported_family_error(name: str, architecture: str, has_head: bool) -> NoHeadError:
     head_description = f"an MTP head in the layout of {architecture}" if has_head else f"no MTP head ({architecture})"
     return NoHeadError(
-        f'{name} has {head_description}, and {KNOWN}: leave "method" and --drafter out, or name another drafter'
+        f'{name} has {head_description}, and {KNOWN_HEADS}: leave "method" and --drafter out, or name another drafter'
     )

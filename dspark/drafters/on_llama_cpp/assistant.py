@@ -31,7 +31,7 @@ class LlamaAssistantDrafter:
         self.draft_ids = np.arange(vocab_size, dtype=np.int32)
         self._scratch = np.empty(vocab_size, np.float32)
         self._last_taps: dict[int, Hidden] = {}
-        self._anchors: dict[int, tuple[int, int]] = {}
+        self._target_places: dict[int, tuple[int, int]] = {}
         """The target's slot and the anchor's position, for each slot that drafts in this round."""
         self._states: dict[int, Hidden] = {}
         """The hidden state that each slot's next pass starts from."""
@@ -58,19 +58,20 @@ class LlamaAssistantDrafter:
     def begin(self, chains: Sequence[DraftChain]) -> None:
         top_k.prepare_round(self._context, chains)
         colocated = self._colocated_target
-        self._anchors = {}
+        self._target_places = {}
         for slot in (chain.slot for chain in chains if chain.slot in self._last_taps):
-            anchor = colocated.place(slot)
-            if anchor is not None:
-                colocated.target.free_slot(colocated.cache, *anchor)  # it must not attend to rejected drafts
-                self._anchors[slot] = anchor
+            slot_and_position = colocated.place(slot)
+            if slot_and_position is not None:
+                # Drop the target's KV entries of rejected drafts, so that the assistant does not attend to them.
+                colocated.target.free_slot(colocated.cache, *slot_and_position)
+                self._target_places[slot] = slot_and_position
                 self._states[slot] = self._last_taps[slot]
 
     def next_logits(self, chains: Sequence[DraftChain]) -> Iterator[DraftOutput | None]:
         context = self._context
         logits_by_slot = {}
-        if ready_chains := [chain for chain in chains if chain.slot in self._anchors]:
-            spans = [TokenSpan(*self._anchors[chain.slot], chain.tokens[-1:], [0]) for chain in ready_chains]
+        if ready_chains := [chain for chain in chains if chain.slot in self._target_places]:
+            spans = [TokenSpan(*self._target_places[c.slot], c.tokens[-1:], outputs=[0]) for c in ready_chains]
             context.run_with_states(spans, np.stack([self._states[chain.slot] for chain in ready_chains]))
             slots = [chain.slot for chain in ready_chains]
             self._states |= zip(slots, context.states(len(ready_chains)).copy(), strict=True)

@@ -4,7 +4,6 @@ The target's hidden states (taps) become the drafter's keys and values. One pass
 anchor) and some mask tokens then gives the logits of a whole block of drafts.
 
 `dspark.drafters.kind` describes the methods. A *slot* holds one request, and a *chain* is its drafts in a round.
-`even_passes` promises that a draft's cost does not depend on the tokens that were sampled before it.
 """
 
 from collections.abc import Hashable, Iterator, Sequence
@@ -28,12 +27,12 @@ def block_size(graph: LlamaDrafterGraph) -> int:
 
 
 class LlamaBlockDrafter:
-    """A drafter that computes a block of drafts in one pass. Each slot is a sequence of the context.
+    """A drafter that computes a block of drafts in one pass. Each slot is one sequence of llama.cpp's `context`.
 
     A block has its trained size at any draft depth, because its positions attend to each other.
 
-    llama.cpp's graph for DSpark conditions each position on the previous position's likeliest token. So DSpark does
-    not claim `even_passes`, which makes a sampled chain take exactly those tokens and sample only its last token.
+    llama.cpp's graph for DSpark conditions each position on the previous position's likeliest token. So DSpark sets
+    `even_passes` to False, because the worker then drafts exactly those tokens, and samples only a chain's last one.
     """
 
     stop_below = 0.0
@@ -52,6 +51,7 @@ class LlamaBlockDrafter:
         self._candidate_count = cast(int, graph.metadata("selector_top_k", 0)) if has_selector else 0
         self._starts: dict[int, int] = {}
         self._ends: dict[int, int] = {}
+        """Each slot's context covers the text's positions from `_starts[slot]` up to `_ends[slot]`."""
         self._pending: list[tuple[TokenSpan, Hidden]] = []
         """The taps that are not in the KV cache yet. They are collected so that one pass serves all requests."""
         self._blocks: dict[int, tuple[Logits, Hidden]] = {}
@@ -71,9 +71,8 @@ class LlamaBlockDrafter:
         """Ignore the tokens, because this drafter's context consists of taps."""
 
     def add_taps(self, slot: int, first: int, taps: Taps) -> None:
-        self._pending.append(
-            (TokenSpan(slot, first - self._starts[slot], [NO_TOKEN] * len(taps)), bf16_to_float32(taps))
-        )
+        span = TokenSpan(slot, first - self._starts[slot], [NO_TOKEN] * len(taps))
+        self._pending.append((span, bf16_to_float32(taps)))
         self._ends[slot] = first + len(taps)
         if sum(len(states) for _, states in self._pending) >= self._context.max_tokens:
             self.catch_up()
@@ -117,11 +116,11 @@ class LlamaBlockDrafter:
             logits, states = self._blocks[chain.slot]
             row = len(chain.tokens) - 1
             if self._candidate_count:
-                yield self._read_lattice(states, row, chain.tokens[-1])
-            else:
+                yield self._read_selector_candidates(states, row, chain.tokens[-1])
+            else:  # With a confidence head, llama.cpp returns the acceptance probability as the row's first state.
                 yield DraftOutput(logits[row], _logit(states.item(row, 0)) if self._has_confidence_head else None)
 
-    def _read_lattice(self, states: Hidden, row: int, previous: int) -> DraftOutput:
+    def _read_selector_candidates(self, states: Hidden, row: int, previous: int) -> DraftOutput:
         """Return DFlash 2's candidates for one position, with their scores after the token `previous`.
 
         A row of `states` holds the candidates' ids, and then their scores after each candidate of the previous row.

@@ -22,7 +22,7 @@ _NO_STATES = np.empty((0, 0), np.float32)
 
 
 class _Network:
-    """The KV cache and the passes that both networks have in common. Each slot is a sequence of the context.
+    """The KV cache and the passes that both networks have in common. Each slot is one sequence of `context`.
 
     Without `can_share_prefixes`, a prefix of another slot is copied by saving and restoring it.
     """
@@ -58,9 +58,9 @@ class _Network:
     ) -> Hidden:
         """Run the spans, which replace what their sequences hold from their start on.
 
-        With `split_last`, the last token of each span runs in a separate pass, and its hidden state is returned. The
-        separate pass is needed because most graphs give the states of a batch's first tokens, whichever were requested.
-        `skip_outputs` keeps that split, but computes no outputs.
+        With `split_last`, each span's last token runs in a separate pass, and its hidden state is returned. That is
+        because most of llama.cpp's graphs return the states of a batch's first tokens, regardless of which were
+        requested. With `skip_outputs`, the passes are split in the same way, but compute no outputs.
         """
         context = self._context
         self._output_count = len(spans) if split_last and not skip_outputs else 0
@@ -101,14 +101,15 @@ class HeadNetwork(_Network):
         self, cache: None, segments: Sequence[HeadRows], input_hidden: Hidden, output_rows: Sequence[int]
     ) -> Hidden:
         spans = [TokenSpan(segment.slot, segment.start + 1, segment.tokens) for segment in segments]
-        if draft_count := segments[0].draft:
+        if draft_count := segments[0].draft_count:
             return self._run(*self._prepare_draft_pass(spans, input_hidden, draft_count), split_last=True)
         if new_sequence_indices := [index for index, segment in enumerate(segments) if not segment.start]:
             first_indices = np.cumsum([0, *(len(segment.tokens) for segment in segments)])
             input_hidden = np.insert(input_hidden, first_indices[new_sequence_indices], 0, axis=0)
             for index in new_sequence_indices:
-                spans[index] = TokenSpan(segments[index].slot, 0, [segments[index].opening, *segments[index].tokens])
-        # All heads get the same batches, so that a position has the same cell in all of them.
+                segment = segments[index]
+                spans[index] = TokenSpan(segment.slot, 0, [segment.first_token, *segment.tokens])
+        # All heads get the same batches, so that a position has the same KV cache cell in all of them.
         for head in reversed(range(self._head_count)):
             self._context.use_head(head)
             hidden = self._run(spans, input_hidden, split_last=bool(output_rows), skip_outputs=head > 0)
@@ -134,31 +135,31 @@ class HeadNetwork(_Network):
 class EagleNetwork(_Network):
     """EAGLE-3, whose encoder fuses the three taps of a position into one hidden state.
 
-    `scratch` is an empty sequence for the encoder's passes.
+    `encoder_sequence` is the number of a spare sequence for the encoder's passes.
     """
 
-    def __init__(self, context: DraftContext, scratch: int) -> None:
+    def __init__(self, context: DraftContext, encoder_sequence: int) -> None:
         super().__init__(context)
-        self._scratch = scratch
+        self._encoder_sequence = encoder_sequence
 
     def forward(
         self, cache: None, segments: Sequence[HeadRows], input_hidden: Hidden, output_rows: Sequence[int]
     ) -> Hidden:
         step = self._context.max_tokens
-        if not segments[0].draft:
+        if not segments[0].draft_count:  # The inputs are the target's taps.
             encoded = [self._encode(input_hidden[first : first + step]) for first in range(0, len(input_hidden), step)]
             input_hidden = np.concatenate(encoded)
         spans = [TokenSpan(segment.slot, segment.start, segment.tokens) for segment in segments]
         return self._run(spans, input_hidden, split_last=bool(output_rows))
 
     def _encode(self, taps: Hidden) -> Hidden:
-        span = TokenSpan(self._scratch, 0, [NO_TOKEN] * len(taps), range(len(taps)))
+        span = TokenSpan(self._encoder_sequence, 0, [NO_TOKEN] * len(taps), range(len(taps)))
         self._context.run_with_states([span], taps, encode=True)
         return self._context.states(len(taps)).copy()
 
 
 class HeadDrafter(MtpDrafter):
-    """An `MtpDrafter` whose context may give only the highest logits. `arguments` go to the base class."""
+    """An `MtpDrafter` whose llama.cpp context may return only the top-k logits. `arguments` go to the base class."""
 
     def __init__(self, context: DraftContext, *arguments: Any) -> None:
         super().__init__(*arguments)

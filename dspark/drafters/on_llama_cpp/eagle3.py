@@ -1,7 +1,7 @@
 """The drafter kind for the method `eagle3`.
 
-Only llama.cpp computes EAGLE-3, and `kind` already claims its GGUFs. So this kind claims nothing. It is reached for a
-drafter in another format, and reports that a GGUF is needed.
+Only llama.cpp computes EAGLE-3, and `on_llama_cpp.kind` already recognises (claims) its GGUFs. So this kind claims
+nothing. It is the fallback for an EAGLE-3 drafter in another format, whose `read` reports that a GGUF is needed.
 """
 
 from dspark.drafters.on_llama_cpp import kind

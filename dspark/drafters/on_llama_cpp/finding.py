@@ -42,7 +42,7 @@ class DrafterFile(NamedTuple):
     model: SourceOutline | None = None
     """The model, if the drafter is in the model's GGUF. That file may lack tensors until `fetch` is called."""
     located: LocatedModel | None = None
-    """The source to download from, if `file` has only its header so far."""
+    """The pending download, if `file` has only its header so far."""
 
     @property
     def path(self) -> Path:
@@ -114,9 +114,8 @@ def open_companion(method: str, companion_file: companion.Companion) -> DrafterF
         raise error_class(
             f"{companion_file.path} is a GGUF of {graph.architecture_of(companion_file.file)}, and no drafter"
         )
-    return DrafterFile(
-        companion_file.file, f"companion file {companion_file.path.name}", located=companion_file.located
-    )
+    place = f"companion file {companion_file.path.name}"
+    return DrafterFile(companion_file.file, place, located=companion_file.located)
 
 
 def _companion_filter(method: str, model: SourceOutline) -> Callable[[GgufFile], bool]:
@@ -163,12 +162,12 @@ def find(where: str, *, in_parts: bool = True) -> DrafterFile:
 def find_standalone(where: str) -> DrafterFile | None:
     """Find a standalone drafter, or return None if `where` names no GGUF. Raises ModelConfigError."""
     where = kept_files.locate_name(where)
-    if not draft_model.names_gguf(where):
+    if not draft_model.is_gguf_name(where):
         return None
     located = hub.locate(where)
     if located.is_whole:
         return DrafterFile(GgufFile(located.path)) if is_gguf(located.path) else None
-    with suppress(ModelConfigError), located.named():  # the whole file then says what is wrong
+    with suppress(ModelConfigError), located.named():  # Reading the whole file below reports the error.
         if header := located.headers():
             return DrafterFile(GgufFile(header), located=located)
     return DrafterFile(GgufFile(located.download()))

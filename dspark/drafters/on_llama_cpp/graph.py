@@ -2,7 +2,7 @@
 
 The server needs this to plan memory and to know which of the target's hidden states (*taps*) the drafter reads. An MTP
 head, Gemma 4's *assistant* and EAGLE-3 take one pass for each draft. DSpark and DFlash compute all drafts in one pass.
-The `blocks` of a GGUF are its layers `blk.N`.
+In this file, `blocks` are the GGUF's layers `blk.N`.
 """
 
 import re
@@ -92,7 +92,9 @@ class LlamaDrafterGraph:
     def reads(self, tensor: str) -> bool:
         """Return whether the drafter may read this tensor of the file."""
         block = _BLOCK_NAME.match(tensor)
-        return int(block[1]) in self.blocks if block else not tensor.startswith("per_layer_")
+        if block:
+            return int(block[1]) in self.blocks
+        return not tensor.startswith("per_layer_")  # Only the target reads Gemma's per-layer embeddings.
 
     def tensor_bytes(self, *, only_blocks: bool = False) -> dict[str, int]:
         """Return the size of each tensor that the drafter may read, or with `only_blocks`, of its layers' tensors."""
@@ -109,19 +111,14 @@ class LlamaDrafterGraph:
         if self.form is LlamaDrafterType.ASSISTANT:
             return 0
         kv_heads = self._max_over_layers("attention.head_count_kv", 1)
-        key_length = self._max_over_layers(
-            "attention.key_length", self._max_over_layers("embedding_length", 0) // max(self.heads, 1)
-        )
-        elements_by_type = {setup.key_type: 0, setup.value_type: 0}
-        elements_by_type[setup.key_type] += kv_heads * key_length + self._max_over_layers(
-            "attention.indexer.key_length", 0
-        )
-        elements_by_type[setup.value_type] += kv_heads * self._max_over_layers("attention.value_length", key_length)
-        bytes_per_256_positions = (
-            count * (stored_bytes(CACHE_TYPES[cache_type], (256,)) or 0)
-            for cache_type, count in elements_by_type.items()
-        )
-        return len(self.blocks) * sum(bytes_per_256_positions) // 256
+        default_key_length = self._max_over_layers("embedding_length", 0) // max(self.heads, 1)
+        key_length = self._max_over_layers("attention.key_length", default_key_length)
+        key_elements = kv_heads * key_length + self._max_over_layers("attention.indexer.key_length", 0)
+        value_elements = kv_heads * self._max_over_layers("attention.value_length", key_length)
+        # A quantised type has a whole number of bytes only for a block of elements, and 256 covers every block size.
+        key_bytes_per_256 = stored_bytes(CACHE_TYPES[setup.key_type], (256,)) or 0
+        value_bytes_per_256 = stored_bytes(CACHE_TYPES[setup.value_type], (256,)) or 0
+        return len(self.blocks) * (key_elements * key_bytes_per_256 + value_elements * value_bytes_per_256) // 256
 
     def check_target(self, target: DecoderConfig | TargetSizes) -> None:
         """Raise ModelConfigError unless the target has the sizes and layers that the drafter was made for."""
@@ -152,11 +149,9 @@ def form_of(file: GgufFile) -> LlamaDrafterType | None:
     tensors = file.container.tensors
     if architecture in MTP_ARCHITECTURES:
         return LlamaDrafterType.HEAD if any(name.endswith(".nextn.eh_proj.weight") for name in tensors) else None
-    return (
-        LlamaDrafterType.DSPARK
-        if architecture == "dflash" and "markov_w1.weight" in tensors
-        else _TYPES_BY_ARCHITECTURE.get(architecture)
-    )
+    if architecture == "dflash" and "markov_w1.weight" in tensors:
+        return LlamaDrafterType.DSPARK
+    return _TYPES_BY_ARCHITECTURE.get(architecture)
 
 
 def read(file: GgufFile) -> LlamaDrafterGraph:
@@ -180,13 +175,12 @@ def read(file: GgufFile) -> LlamaDrafterGraph:
             blocks = blocks[-read_int("nextn_predict_layers") :]
             _check_compress_ratios(file, blocks)
             tap_width = file.head_width()
-            depth = len(blocks) if len(blocks) > 1 else depth  # each draft then has a head of its own
+            depth = len(blocks) if len(blocks) > 1 else depth  # Several heads give one draft each.
         elif form is LlamaDrafterType.ASSISTANT:
             target_hidden_size = tap_width = read_int("embedding_length_out")
         else:
-            target_hidden_size = (
-                read_int("target_hidden_size") if form is LlamaDrafterType.EAGLE else target_hidden_size
-            )
+            if form is LlamaDrafterType.EAGLE:
+                target_hidden_size = read_int("target_hidden_size")
             taps = _read_tap_layers(file, architecture)
             tap_width = len(taps) * target_hidden_size
             depth = depth if form is LlamaDrafterType.EAGLE else _count_block_drafts(file, form)

@@ -1,16 +1,16 @@
 """The drafter kind for llama.cpp's GGUF drafters: MTP heads, Gemma 4's assistant, EAGLE-3, DSpark and DFlash.
 
 This module implements `dspark.drafters.kind.DrafterKind`, for any `method`, since a GGUF says what it holds. A drafter
-runs either in a *worker* (a drafting process), or *beside* a llama.cpp target in the server's process. It reads the
-target's hidden states (*taps*). A *companion* is a drafter's GGUF that is published next to the model's.
+runs either in a worker, or *beside* a llama.cpp target in the server's process. It reads the target's hidden states
+(*taps*). A *companion* is a drafter's GGUF that is published next to the model's.
 
 A worker on a CPU computes DSpark and DFlash on dspark's packed engine (`on_packed`), and llama.cpp computes the rest.
 Qwen's MTP heads also belong to the kind `mtp`. They have the same identity in both kinds, so the server and its worker
 need not use the same kind.
 
-An abort of llama.cpp would end the server, so dspark first builds each drafter's graph in a child process. There it
-also runs one pass of a head that it has chosen, if the head's file fits the free RAM. It remembers a success, and takes
-prompt lookup after a failed pass.
+An abort of llama.cpp would end the server, so dspark first builds each drafter's graph in a child process (a *probe*).
+For an MTP head that dspark chose by itself, the probe also runs one pass, if the file fits the free RAM. A success is
+cached, and after a failure dspark falls back to prompt lookup.
 """
 
 import logging
@@ -74,8 +74,8 @@ class GraphSpec:
 
     @property
     def tail(self) -> int | None:
-        # `tail` is the attention's sliding window. It would change how a `draft_window` slides, and the peer may be an
-        # earlier release that reports none.
+        """The attention's sliding window, if the packed engine supports the drafter and no `draft_window` is set."""
+        # It would change how a `draft_window` slides, and the peer may be an earlier release that reports none.
         return self.packed.config.tail if self.packed and self.draft_window is None else None
 
     @property
@@ -114,7 +114,7 @@ class GraphSpec:
 
     @property
     def pinned_location(self) -> Path:
-        """The drafter's name without a search for a companion file, which could find another file later, or none."""
+        """The drafter's name, with any companion's exact path, since a later search might find another file."""
         if not self.found.place or self.found.model is not None:
             return self.location
         # Without the prefix, a file that also has a model's layers would be taken for a draft model.
@@ -158,7 +158,7 @@ class GraphSpec:
     def check_weights(self) -> None:
         """Raise ModelConfigError for damage that the header does not show. This reads the whole downloaded file."""
         if self.packed and self.beside is None:
-            _ = self.packed.draft_ids
+            _ = self.packed.draft_ids  # Reading the property validates the vocabulary map.
         weight_check.check_finite(self.graph.file.container)
 
     def _probe_with(self, target: ModelEngine) -> None:
@@ -188,10 +188,8 @@ class GraphSpec:
         The child reads the whole file, so this is skipped unless the page cache can keep that for the real load.
         """
         paths = gguf_paths(self.graph.file.path)
-        if (
-            self.graph.form is LlamaDrafterType.HEAD
-            and sum(path.stat().st_size for path in paths) < host_memory.free_bytes()
-        ):
+        is_mtp_head = self.graph.form is LlamaDrafterType.HEAD
+        if is_mtp_head and sum(path.stat().st_size for path in paths) < host_memory.free_bytes():
             probe.try_head(paths[0], file_digest(paths))
 
     def footprint(self, options: ModelEngineOptions) -> Footprint:
@@ -300,7 +298,7 @@ def read(where: str, target: DecoderConfig | TargetSizes) -> GraphSpec:
 
 def load(location: Path, target: TargetOutline, settings: LoadSettings) -> Drafter:
     if settings.group is not None:
-        sizes(location)
+        sizes(location)  # raises the error for tensor parallelism
     spec = read(location.as_posix(), target.config)
     if settings.beside is None:
         spec.check_runs_in_worker()

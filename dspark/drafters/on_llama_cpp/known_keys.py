@@ -1,6 +1,6 @@
-"""Finds the metadata of a drafter's GGUF that llama.cpp is not known to obey.
+"""Finds the metadata keys of a drafter's GGUF that llama.cpp is not known to read, so that the user can be warned.
 
-llama.cpp skips an unknown key without a word, such as one that a fork has added. It refuses an unused tensor itself.
+llama.cpp silently skips an unknown key, such as one that a fork has added. Unused tensors it refuses by itself.
 """
 
 from collections.abc import Iterator
@@ -11,7 +11,7 @@ from dspark.drafters.ignored import unknown_fields
 from dspark.drafters.mtp import known_fields
 from dspark.drafters.on_llama_cpp.graph import DRAFTER_ARCHITECTURES, LlamaDrafterGraph
 
-_OF_ARCHITECTURE = "{arch}."
+_ARCHITECTURE_PREFIX = "{arch}."
 _NEWER_KEYS = (
     "attention.compress_ratios",
     "attention.compress_rope_freq_base",
@@ -40,18 +40,18 @@ _NEWER_PREFIXES = ("hyper_connection.",)
 
 
 def ignored_keys(graph: LlamaDrafterGraph) -> list[str]:
-    """Return the unknown keys of the drafter's architecture. An MTP head's file also has its target's, which pass."""
+    """Return the unknown keys of the drafter's architecture. For an MTP head, check only the MTP keys."""
     if graph.architecture not in DRAFTER_ARCHITECTURES:
         return known_fields.ignored_keys(graph.file.container)
     prefix = f"{graph.architecture}."
-    known = {*_listed_keys(gguf.Keys), *_NEWER_KEYS}
+    known = {*_gguf_package_keys(gguf.Keys), *_NEWER_KEYS}
     return [prefix + key for key in unknown_fields(graph.file.container.under(prefix), known, _NEWER_PREFIXES)]
 
 
-def _listed_keys(group: type) -> Iterator[str]:
-    """Yield the keys for any architecture in one of the nested classes of `gguf.Keys`, without their prefix."""
+def _gguf_package_keys(group: type) -> Iterator[str]:
+    """Yield each key `{arch}.NAME` in `group` and its nested classes, as NAME."""
     for member in vars(group).values():
         if isinstance(member, type):
-            yield from _listed_keys(member)
-        elif isinstance(member, str) and member.startswith(_OF_ARCHITECTURE):
-            yield member.removeprefix(_OF_ARCHITECTURE)
+            yield from _gguf_package_keys(member)
+        elif isinstance(member, str) and member.startswith(_ARCHITECTURE_PREFIX):
+            yield member.removeprefix(_ARCHITECTURE_PREFIX)

@@ -18,7 +18,7 @@ from dspark.drafters.on_llama_cpp.assistant import LlamaAssistantDrafter
 from dspark.drafters.on_llama_cpp.blocks import LlamaBlockDrafter, block_size
 from dspark.drafters.on_llama_cpp.chained import EagleDrafter, EagleNetwork, HeadDrafter, HeadNetwork
 from dspark.drafters.on_llama_cpp.graph import EMBEDDING, LM_HEAD, MAX_PASSES, LlamaDrafterGraph, LlamaDrafterType
-from dspark.drafters.small_model.drafter import GPU_SLICE
+from dspark.drafters.small_model.drafter import GPU_PREFILL_CHUNK_TOKENS
 from dspark.models.engines.device import EngineDevice
 from dspark.models.engines.engine import AUTO_LAYERS, ModelEngine, ModelEngineOptions
 from dspark.models.engines.footprint import (
@@ -49,7 +49,7 @@ The masks and scores of each further token would take memory for every cell of t
 _SPARE_CELLS = 96
 """The KV cells of each slot beyond its context: for a block, or for the drafts that `ModelContexts` allows."""
 _VRAM_OVERHEAD_SHARE = 0.25
-"""The share of the usual VRAM overhead for a drafter in the target's process.
+"""The fraction of the usual VRAM overhead that a drafter in the target's process needs.
 
 It needs no second driver context, and only the buffers of a few layers.
 """
@@ -71,14 +71,13 @@ def is_inside(graph: LlamaDrafterGraph, target: ModelEngine | TargetOutline) -> 
 
 
 def setup_of(options: ModelEngineOptions) -> LlamaLoadSettings:
-    """Return the drafter's setup.
+    """Return llama.cpp's load settings for the drafter.
 
     `--kv-cache-dtype` and `--tensor-split` apply only to the target. A drafter is entirely on one device.
     """
     draft_options = replace(options, kv_cache_dtype="auto", tensor_split="", with_head=True)
-    return replace(
-        LlamaLoadSettings.of(draft_options, step_library.threads()), gpu_layers=0 if options.n_gpu_layers == 0 else -1
-    )
+    gpu_layers = 0 if options.n_gpu_layers == 0 else -1  # -1 offloads all layers
+    return replace(LlamaLoadSettings.of(draft_options, step_library.threads()), gpu_layers=gpu_layers)
 
 
 def _max_batch_tokens(graph: LlamaDrafterGraph) -> int:
@@ -119,11 +118,10 @@ def footprint(
     else:
         gpu_layers = 0 if options.n_gpu_layers == 0 else 1
     position_bytes = graph.position_bytes(setup_of(options))
+    target_counts_weights = is_inside_target and not gpus
     return Footprint(
         max_context=graph.max_context,
-        weight_bytes=sum(tensor_bytes.values())
-        if gpus or not is_inside_target
-        else 0,  # otherwise the target counts them
+        weight_bytes=0 if target_counts_weights else sum(tensor_bytes.values()),
         position_bytes=position_bytes,
         slot_bytes=_SPARE_CELLS * position_bytes,
         has_kv_pool=True,
@@ -162,22 +160,23 @@ def load(graph: LlamaDrafterGraph, target: TargetOutline, loading: LoadSettings)
     expert_tensor_name = next(filter(_EXPERT_TENSOR_NAME.match, graph.tensor_bytes()), None)
     sizes = _Sizes(graph.tap_width, graph.vocab_size, expert_tensor_name)
     slot_length = loading.length + MAX_PASSES
+    shortlist = 0  # These drafters compute logits for the whole vocabulary.
     drafter: MtpDrafter
     if graph.form is LlamaDrafterType.EAGLE:
         context = library.DraftContext(model, slots + 1, kv_cells, max_tokens=max_tokens, target=target_context)
-        drafter = EagleDrafter(EagleNetwork(context, slots), sizes, slots, slot_length, stop_below, 0, loading.pool)
+        eagle = EagleNetwork(context, encoder_sequence=slots)
+        drafter = EagleDrafter(eagle, sizes, slots, slot_length, stop_below, shortlist, loading.pool)
     else:
         context = _new_head_context(model, slots, kv_cells, max_tokens)
-        network = HeadNetwork(
-            context, len(graph.blocks), can_share_prefixes=graph.architecture not in INDEXER_ARCHITECTURES
-        )
-        drafter = HeadDrafter(context, network, sizes, slots, slot_length, stop_below, 0, loading.pool)
+        can_share_prefixes = graph.architecture not in INDEXER_ARCHITECTURES
+        network = HeadNetwork(context, len(graph.blocks), can_share_prefixes=can_share_prefixes)
+        drafter = HeadDrafter(context, network, sizes, slots, slot_length, stop_below, shortlist, loading.pool)
     # The drafter prefills one slice for each pass of the target, so a slice must be as long as the target's chunk.
     if beside:
         target_setup = cast("LlamaCppTarget", beside.target).model.setup
-        drafter.slice_tokens = max(GPU_SLICE, target_setup.micro_batch_tokens)
+        drafter.slice_tokens = max(GPU_PREFILL_CHUNK_TOKENS, target_setup.micro_batch_tokens)
     elif model.on_gpu:
-        drafter.slice_tokens = GPU_SLICE
+        drafter.slice_tokens = GPU_PREFILL_CHUNK_TOKENS
     return drafter
 
 
@@ -204,5 +203,5 @@ def _load_model(graph: LlamaDrafterGraph, target: TargetOutline, loading: LoadSe
     if not graph.includes_target and (can_borrow or not graph.borrowed_tensors):
         return library.LlamaWeights(graph.file.path, setup, gpus)
     with standalone.temporary_gguf(graph, target) as path:
-        # This maps nothing, so the file can be deleted.
+        # `in_huge_pages` reads the file instead of mapping it, so the file can be deleted.
         return library.LlamaWeights(path, setup, gpus, in_huge_pages=True)

@@ -1,7 +1,7 @@
 """Runs the GGUF of a DSpark or DFlash drafter on dspark's packed (CPU) engine, so that drafting needs no llama.cpp.
 
-The drafter has the same identity in the handshake with the server on both engines. So each *worker* (drafting process)
-chooses its engine by itself. A *borrowed* matrix is the target's embedding or LM head, if the file has none.
+The drafter has the same identity in the handshake on both engines, so each worker chooses its engine by itself. A
+*borrowed* matrix is the target's embedding or LM head, if the file has none.
 """
 
 import math

@@ -1,8 +1,8 @@
 """Writes a temporary GGUF with exactly the tensors that a drafter reads, for a process without the target.
 
-A drafter may lie in its target's GGUF, or *borrow* the target's embedding and LM head. llama.cpp loads every layer of a
-file, and lets a drafter borrow only from a target that is loaded. So the temporary file leaves out the target's layers,
-and includes the borrowed matrices.
+A drafter may be inside its target's GGUF, or *borrow* the target's embedding and LM head. llama.cpp loads every layer
+of a file, and lets a drafter borrow only from a target that is loaded. So the temporary file leaves out the target's
+layers, and includes the borrowed matrices.
 
 Some quantisers fold a Hadamard rotation into the target's matrices. llama.cpp does not apply it to borrowed matrices,
 and would draft noise. So the file gets unrotated copies of them, and is then needed in the target's process too.
@@ -31,7 +31,7 @@ from dspark.targets.outline import SourceOutline, TargetOutline, is_tied
 
 _ABANDONED_S = 3600
 """The age at which a temporary file is taken to be left over from a worker that was killed while loading."""
-Tensor = tuple[int, tuple[int, ...], np.ndarray]
+GgmlTensor = tuple[int, tuple[int, ...], np.ndarray]
 """A tensor's ggml type, its shape in numpy's order, and its bytes."""
 
 
@@ -66,7 +66,7 @@ def temporary_gguf(graph: LlamaDrafterGraph, target: TargetOutline) -> Iterator[
                 if time.time() - leftover.stat().st_mtime > _ABANDONED_S:
                     shutil.rmtree(leftover)
         with tempfile.TemporaryDirectory(prefix="drafter-", dir=folder) as directory:
-            path = Path(directory, graph.file.path.name.replace("-of-", "-"))  # it is no part of a split GGUF
+            path = Path(directory, graph.file.path.name.replace("-of-", "-"))  # unlike a split GGUF's name
             _write(path, graph, tensors)
             yield path
     except OSError as error:
@@ -77,33 +77,33 @@ def temporary_gguf(graph: LlamaDrafterGraph, target: TargetOutline) -> Iterator[
         ) from None
 
 
-def _read_tensor(container: GgufContainer, name: str) -> Tensor:
+def _read_tensor(container: GgufContainer, name: str) -> GgmlTensor:
     tensor = container.tensors[name]
     return int(tensor.tensor_type), tuple(tensor.shape[::-1].tolist()), tensor.data
 
 
 def _needs_conversion(container: GgufContainer, name: str) -> bool:
-    """Return whether a target's matrix is rotated, or in a packing that llama.cpp does not read."""
+    """Return whether a target's matrix is rotated, or in a format that llama.cpp does not read."""
     if name not in container.tensors:
         return False
     ggml_type = int(container.tensors[name].tensor_type)
     return ggml_type in (NewerFormat.PQ2_0, NewerFormat.PTQ1_0) or name in hadamard.read(container)
 
 
-def _as_fp16(matrix: StoredTensor) -> Tensor:
+def _as_fp16(matrix: StoredTensor) -> GgmlTensor:
     """Convert a matrix to fp16, with its scale applied and its rotation undone."""
     return gguf.GGMLQuantizationType.F16, matrix.shape, hadamard.as_unrotated_floats(matrix, np.float16)
 
 
-def _read_from_target(name: str, target: TargetOutline) -> dict[str, Tensor]:
+def _read_from_target(name: str, target: TargetOutline) -> dict[str, GgmlTensor]:
     """Read a borrowed tensor from the target, together with its scale if it has one."""
     source_name = source_of(name, target)
+    checkpoint_name = OUTSIDE_LAYERS[source_name]
     if isinstance(target, SourceOutline) and target.gguf is not None:
         target.fetch((source_name.removesuffix("weight"),))
         container = target.gguf.container
         if _needs_conversion(container, source_name):
-            matrix = dict(target.stored(frozenset({OUTSIDE_LAYERS[source_name]})))[OUTSIDE_LAYERS[source_name]]
-            return {name: _as_fp16(matrix)}
+            return {name: _as_fp16(dict(target.stored(frozenset({checkpoint_name})))[checkpoint_name])}
         name_pairs = ((name, source_name), (name.replace("weight", "scale"), source_name.replace("weight", "scale")))
         tensors = {
             drafter_name: _read_tensor(container, target_name)
@@ -111,8 +111,8 @@ def _read_from_target(name: str, target: TargetOutline) -> dict[str, Tensor]:
             if target_name in container.tensors
         }
     else:
-        stored = dict(target.stored(frozenset({OUTSIDE_LAYERS[source_name]}))).get(OUTSIDE_LAYERS[source_name])
-        # NVFP4's blocks alone lack the tensor's scale, and FP8 is read in fp32, which would take twice the memory.
+        stored = dict(target.stored(frozenset({checkpoint_name}))).get(checkpoint_name)
+        # NVFP4 needs its separate scale applied. FP8 has been read as fp32, which would take twice the memory.
         if stored and (stored.factors is not None or stored.is_rounded_to_16_bits):
             return {name: _as_fp16(stored)}
         tensors = {name: (stored.kind, stored.shape, stored.data)} if stored else {}
@@ -123,7 +123,7 @@ def _read_from_target(name: str, target: TargetOutline) -> dict[str, Tensor]:
     return tensors
 
 
-def _add_rotation(writer: gguf.GGUFWriter, container: GgufContainer, tensors: dict[str, Tensor]) -> None:
+def _add_rotation(writer: gguf.GGUFWriter, container: GgufContainer, tensors: dict[str, GgmlTensor]) -> None:
     """Add the keys of the Hadamard rotation, if any of these tensors has it.
 
     llama.cpp refuses a list of rotated matrices that is empty or names a missing matrix. An MTP head's own matrices
@@ -142,7 +142,7 @@ def _add_rotation(writer: gguf.GGUFWriter, container: GgufContainer, tensors: di
             writer.add_key_value(key, value, *container.types_of(key))
 
 
-def _write(path: Path, graph: LlamaDrafterGraph, tensors: dict[str, Tensor]) -> None:
+def _write(path: Path, graph: LlamaDrafterGraph, tensors: dict[str, GgmlTensor]) -> None:
     """Write the GGUF, without a tokenizer and without the per-layer embeddings that only the target reads."""
     container = graph.file.container
     prefix = f"{graph.architecture}."

@@ -24,13 +24,13 @@ from dspark_proto import SupportPolicy
 
 TOP_K = int(max(SupportPolicy))
 TAIL_TOKENS = 2 * TOP_K
-"""The number of tokens with the lowest selected logit that stand in for all tokens that were not selected.
+"""All unselected tokens together are assumed to be as likely as this many tokens with the lowest selected logit.
 
-That is their mass if probabilities fall with the rank to the power of 1.5, which fits SmolLM2-135M. Ignoring them would
+That holds if probabilities fall with the rank to the power of 1.5, as in SmolLM2-135M. Ignoring them would
 overstate the estimated acceptance of uncertain drafts.
 """
 ROW_ALIGNMENT = 64
-"""The number of logits that must divide the vocabulary.
+"""The vocabulary size must be a multiple of this.
 
 Vulkan's top-k aborts on a row that does not begin at the device's buffer alignment, which is at most 256 bytes.
 """
@@ -50,11 +50,10 @@ def prepare_round(context: DraftContext, chains: Sequence[DraftChain]) -> None:
 
 def make_draft_output(row: NDArray[Any], policy: DraftPolicy, scratch: Logits) -> DraftOutput:
     """Turn a row of `DraftContext.draft_logits` into a prediction. `scratch` is as long as the vocabulary."""
-    if row.dtype != CANDIDATE:
+    if row.dtype != CANDIDATE:  # The row has all logits, instead of (id, logit) pairs.
         return DraftOutput(row, estimate_confidence_logit(row, policy, scratch))
     by_id = np.argsort(row["id"])
     logits = row["logit"][by_id]
     tail_tokens = min(TAIL_TOKENS, len(scratch) - len(row))
-    return DraftOutput(
-        logits, estimate_confidence_logit(logits, policy, scratch[: len(row)], tail_tokens), ids=row["id"][by_id]
-    )
+    confidence_logit = estimate_confidence_logit(logits, policy, scratch[: len(row)], tail_tokens)
+    return DraftOutput(logits, confidence_logit, ids=row["id"][by_id])

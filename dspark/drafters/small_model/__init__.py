@@ -1,1 +1,1 @@
-"""A language model of its own as a drafter: it reads tokens, and takes one pass for each draft."""
+"""Drafting with a separate, small language model, which reads tokens and takes one pass for each draft."""

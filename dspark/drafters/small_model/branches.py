@@ -1,7 +1,8 @@
 """The layout of a token tree in a draft model's KV cache.
 
-Guesses about a request's next round share its committed text and the chain that was sent. Their own tokens are appended
-to that sequence in the order in which they are computed, and each attends only to its ancestors:
+While the target verifies a round, the worker drafts the next round for several likely outcomes. These *guesses* share
+the committed text and the drafts that were sent. Their own tokens are appended to that sequence as they are computed,
+and each attends only to its ancestors:
 
     position   ...  20   21   22 | 23   24   25   26
     token      ...  the  sky  is | was  blue very dark
@@ -10,7 +11,7 @@ to that sequence in the order in which they are computed, and each attends only 
 This tree holds "the sky was dark", "the sky is blue" and "the sky is very". The sequence's next ordinary pass simply
 overwrites it.
 
-A sequence for each guess would multiply the KV cache and the time to read it. The target never verifies a tree.
+One sequence per guess would multiply the KV cache and the time to read it. The target never verifies a tree.
 """
 
 from collections.abc import Sequence
@@ -22,7 +23,10 @@ MAX_TREE_TOKENS = 128
 
 
 class DraftTreeBranches:
-    """The tree after a committed text of `text_length` tokens. The KV cache already holds `trunk` after that text."""
+    """The tree after a committed text of `text_length` tokens. The KV cache already holds `trunk` after that text.
+
+    A *path* is the tokens from the end of the text to a node. `_positions` maps it to that node's place in the cache.
+    """
 
     def __init__(self, text_length: int, trunk: Sequence[int]) -> None:
         self.text_length = text_length

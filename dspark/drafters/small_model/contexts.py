@@ -1,21 +1,23 @@
 """The KV cache and the prefix cache of a draft model.
 
-A *slot* holds one running request, and its *context* is that request's committed text. A *line* is one sequence in the
-model's KV cache, together with the tokens that it was computed for, whether committed, drafted or only guessed. There
-is no explicit rollback: a pass begins where the line and the wanted text diverge. A line keeps its tokens after its
-request has ended, and a new context starts from the longest matching prefix in any line of the same *scope*, which is
-the set of requests that may share prefixes. A context's *backlog* is the tokens that its line still lacks.
+- A *slot* holds one running request, and its *context* is that request's committed text.
+- A *line* is one sequence in the model's KV cache, with the tokens that it was computed for: committed, drafted or only
+  guessed. A context's *backlog* is the tokens that its line still lacks.
+- A *scope* is the set of requests that may share prefixes.
+
+There is no explicit rollback: a pass begins where the line and the wanted text diverge. A line keeps its tokens after
+its request has ended, and a new context starts from the longest matching prefix in any line of the same scope.
 
 A model with a recurrent state can begin a pass only near the end of a line, or at a checkpoint of its state. Its state
 never absorbs more than the committed text, so that a whole round can be rolled back, and it saves checkpoints where
 chat messages end. The same holds for a model with only sliding windows, once a line has outgrown their ring buffer.
 
-Nothing is offloaded. The line with the lowest length divided by its age is evicted, so with a single slot a chat is
-prefilled again after every other request.
+There are only as many lines as slots. The free line with the lowest length divided by its age is evicted first.
 """
 
 from collections.abc import Collection, Hashable, Sequence
 from dataclasses import dataclass, field
+from operator import itemgetter
 from typing import Any, Protocol, cast
 
 from dspark.drafters.small_model.branches import MAX_TREE_TOKENS, DraftTreeBranches
@@ -24,7 +26,7 @@ from dspark.models.rollback import RollbackTracker
 from dspark.models.segments import ForwardResult, Logits, RecurrentTarget, Segment
 from dspark.process.hardware.device_health import if_memory_allows
 
-LINE_STATES = 3
+MAX_STATES_PER_LINE = 3
 """The maximum number of state checkpoints in a line."""
 _COMPARE_CHUNK = 64
 _DRAFT_MARGIN = 64
@@ -62,7 +64,7 @@ class _Line:
     """The state checkpoints by position, least recently used first. Lines with the same prefix share them."""
     written: int = 0
     """The number of positions that occupy memory in the KV pool."""
-    freed_at: int = 0
+    opened_count_when_freed: int = 0
     """The number of contexts that had been opened when the line was last freed."""
     branches: DraftTreeBranches | None = None
     """The token tree that follows `tokens` in the KV cache, until the line's next ordinary pass."""
@@ -85,11 +87,12 @@ class _Context:
 class ModelContexts:
     """Runs a model for `slots` contexts, each of at most `capacity` positions including its drafts.
 
-    The KV cache has `spare` more lines that no context gets. `rollback`, `window` and `copies_prefixes` come from the
-    model's `ModelDescription`. `eos_ids` are the tokens that end messages, or None unless the model `saves_states`.
+    The KV cache has `spare` more sequences, for padding. `rollback` is the most positions at a line's end that a pass
+    may replace, or None for any number. `window` is the sliding window of a model that keeps nothing else, or 0.
+    `copies_prefixes` says that the model can copy KV entries. `eos_ids` end messages, where states are saved.
 
     `pool` is the size of the KV pool in tokens, and needs a `PoolingModel`. Lines without a context are evicted when
-    the pool is full. With `tree_capacity`, the model computes trees, and a line with its tree has that length.
+    the pool is full. `tree_capacity` is the length of a line with its token tree, or 0 if the model computes no trees.
     """
 
     def __init__(
@@ -121,7 +124,7 @@ class ModelContexts:
         self._window = window
         self._eos_ids = None if eos_ids is None else frozenset(eos_ids)
         self._lines = [_Line(number) for number in range(slots)]
-        self._free = list(self._lines)  # the line that has been free for longest comes first
+        self._free_lines = list(self._lines)  # the line that has been free for longest comes first
         self._contexts: dict[int, _Context] = {}
         self._opened_count = 0
 
@@ -134,14 +137,14 @@ class ModelContexts:
         context = self._contexts.pop(slot, None)
         if context is not None and context.line is not None:
             context.line.branches = None
-            context.line.freed_at = self._opened_count
-            self._free.append(context.line)
+            context.line.opened_count_when_freed = self._opened_count
+            self._free_lines.append(context.line)
 
     def text(self, slot: int) -> list[int]:
-        """The committed tokens; the caller appends to them."""
+        """Return the slot's list of committed tokens, to which the caller appends."""
         return self._contexts[slot].text
 
-    def rewritten(self, slot: int) -> None:
+    def note_text_rewritten(self, slot: int) -> None:
         """Note that the caller has changed the text other than by appending to it."""
         self._contexts[slot].matched = self._contexts[slot].planned_length = 0
 
@@ -153,7 +156,7 @@ class ModelContexts:
         context.matched = _common_length(context.line.tokens, context.text, context.matched)
         return len(context.text) - self._resume_position(context.line, context.matched)
 
-    def take_line(self, slot: int) -> int:
+    def reserve_line(self, slot: int) -> int:
         """Give the context its line now, before another context takes it. Return the number of cached tokens."""
         self._assign_line(self._contexts[slot])
         return len(self.text(slot)) - self.backlog(slot)
@@ -164,7 +167,7 @@ class ModelContexts:
         line = self._assign_line(context)
         start = context.matched = self._roll_back(line, _common_length(line.tokens, context.text, context.matched))
         end = min([start + count, *self._due_checkpoints(context, line, start)[:1]])
-        self._run([_segment(context, line, start, context.text[start:end])], [])
+        self._run([_segment(context, line, start, context.text[start:end])], logit_rows=[])
         if context.checkpoints[:1] == [end]:
             self._save_state(line, context.checkpoints.pop(0))
 
@@ -179,6 +182,7 @@ class ModelContexts:
         for (slot, tail), logit_count in zip(tails, counts or [1] * len(tails), strict=True):
             context = self._contexts[slot]
             line = self._assign_line(context)
+            # A state can be saved only at the end of a pass, so first prefill up to each checkpoint that is due.
             while self._eos_ids is not None and self._due_checkpoints(
                 context, line, len(context.text) - self.backlog(slot)
             ):
@@ -189,7 +193,8 @@ class ModelContexts:
             cached_count = min(
                 _common_length(line.tokens[matched_count:], unmatched_tokens), len(unmatched_tokens) - logit_count
             )
-            if (start := self._roll_back(line, matched_count + cached_count)) < matched_count + cached_count:
+            start = self._roll_back(line, matched_count + cached_count)
+            if start < matched_count + cached_count:  # A recurrent state had to resume from an earlier checkpoint.
                 matched_count = 0
                 cached_count = start
                 unmatched_tokens = [*context.text, *tail]
@@ -236,7 +241,7 @@ class ModelContexts:
     def rewind(self, slots: Sequence[int]) -> list[int]:
         """Bring each slot's line to just before its text's last token, and return the lines' numbers.
 
-        This prepares passes that the caller runs itself, and then reports with `claim`.
+        This prepares passes that the caller runs itself, and then reports with `record_computed`.
         """
         contexts = [self._contexts[slot] for slot in slots]
         lines = list(map(self._assign_line, contexts))
@@ -248,10 +253,10 @@ class ModelContexts:
             if start < end:
                 segments.append(Segment(line.number, start, context.text[start:end]))
         if segments:
-            self._run(segments, [])
+            self._run(segments, logit_rows=[])
         return [line.number for line in lines]
 
-    def claim(self, slot: int, tokens: Sequence[int]) -> None:
+    def record_computed(self, slot: int, tokens: Sequence[int]) -> None:
         """Record that the caller's passes have computed the rest of the text, and `tokens` after it."""
         context = self._contexts[slot]
         line = self._assign_line(context)
@@ -259,11 +264,9 @@ class ModelContexts:
 
     def _resume_position(self, line: _Line, start: int) -> int:
         """Return `start` if the line can be rolled back that far, or else the last checkpoint up to it, or 0."""
-        return (
-            start
-            if self._tracker is None or self._tracker.allows(line.number, start)
-            else _last_checkpoint(line, start)
-        )
+        if self._tracker is None or self._tracker.allows(line.number, start):
+            return start
+        return _last_checkpoint(line, start)
 
     def _roll_back(self, line: _Line, position: int) -> int:
         """Prepare a pass from `_resume_position`, and return that position, or 0 if its state cannot be restored."""
@@ -295,7 +298,7 @@ class ModelContexts:
         return context.checkpoints
 
     def _save_state(self, line: _Line, position: int) -> None:
-        while len(line.states) >= LINE_STATES:
+        while len(line.states) >= MAX_STATES_PER_LINE:
             del line.states[next(iter(line.states))]
         state = if_memory_allows(cast(RecurrentTarget, self._model).save_state, self.cache, line.number, position)
         if state is not None:
@@ -307,13 +310,11 @@ class ModelContexts:
             del self._lines[segment.slot].tokens[segment.start :]
             self._lines[segment.slot].branches = None
         if self._pool is not None:
-            self._evict_for(
-                {self._lines[new_segment.slot]: new_segment.start + len(new_segment.tokens) for new_segment in segments}
-            )
+            self._evict_for({self._lines[segment.slot]: segment.start + len(segment.tokens) for segment in segments})
         if self._tracker is None:
             result = self._model.forward(self.cache, segments, logit_rows=logit_rows)
         else:
-            result = self._run_on_states(self._tracker, segments, logit_rows)
+            result = self._run_with_recurrent_states(self._tracker, segments, logit_rows)
         for segment in segments:
             self._lines[segment.slot].tokens += segment.tokens
         return result
@@ -328,8 +329,8 @@ class ModelContexts:
         shortfall = sum(line.written for line in self._lines) - (self._pool or 0)
         if shortfall <= 0:
             return
-        for line in (*sorted(self._free, key=self._eviction_cost), *self._lines):
-            is_free = line in self._free and line not in ends
+        for line in (*sorted(self._free_lines, key=self._eviction_cost), *self._lines):
+            is_free = line in self._free_lines and line not in ends
             kept_tokens = 0 if is_free else len(line.tokens)
             if line.branches is not None:
                 kept_tokens = line.branches.end
@@ -347,7 +348,7 @@ class ModelContexts:
             if shortfall <= 0:
                 return
 
-    def _run_on_states(
+    def _run_with_recurrent_states(
         self, tracker: RollbackTracker, segments: Sequence[Segment], logit_rows: list[int]
     ) -> ForwardResult:
         advances = tracker.plan(segments)
@@ -366,8 +367,8 @@ class ModelContexts:
         """
         if context.line is None:
             source, prefix_length = self._longest_prefix(context)
-            continues_source = prefix_length and source in self._free and 2 * prefix_length >= len(source.tokens)
-            line = source if continues_source else min(self._free, key=self._eviction_cost)
+            continues_source = prefix_length and source in self._free_lines and 2 * prefix_length >= len(source.tokens)
+            line = source if continues_source else min(self._free_lines, key=self._eviction_cost)
             if line is not source or not prefix_length:
                 if self._window and prefix_length > _last_checkpoint(source, prefix_length):
                     self._save_state(source, prefix_length)
@@ -387,22 +388,19 @@ class ModelContexts:
                         position: state for position, state in source.states.items() if position <= prefix_length
                     }
                 prefix_length = len(line.tokens)
-            self._free.remove(line)
+            self._free_lines.remove(line)
             context.line = line
             context.matched = prefix_length
         return context.line
 
     def _eviction_cost(self, line: _Line) -> float:
         """Return a free line's tokens over its age, so that a long chat outlasts short side requests."""
-        return len(line.tokens) / (1 + self._opened_count - line.freed_at)
+        return len(line.tokens) / (1 + self._opened_count - line.opened_count_when_freed)
 
     def _longest_prefix(self, context: _Context) -> tuple[_Line, int]:
         if not self._copies_prefixes:
             return self._lines[0], 0
-        return max(
-            ((line, self._reusable_tokens(line, context)) for line in self._lines),
-            key=lambda line_and_length: line_and_length[1],
-        )
+        return max(((line, self._reusable_tokens(line, context)) for line in self._lines), key=itemgetter(1))
 
     def _reusable_tokens(self, line: _Line, context: _Context) -> int:
         """Return how many leading tokens of `line` the context could reuse.
@@ -413,9 +411,9 @@ class ModelContexts:
         count = _common_length(line.tokens, context.text) if line.scope == context.scope else 0
         if self._tracker is None:
             return count
-        return (
-            self._resume_position(line, count) if line in self._free or self._window else _last_checkpoint(line, count)
-        )
+        if line in self._free_lines or self._window:
+            return self._resume_position(line, count)
+        return _last_checkpoint(line, count)
 
 
 def _segment(context: _Context, line: _Line, start: int, tokens: Sequence[int]) -> Segment:

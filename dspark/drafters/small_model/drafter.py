@@ -3,10 +3,9 @@
 `dspark.drafters.kind` documents the methods, under `HostDrafter`. A *chain* is one request's last committed token and
 the drafts after it in the current round.
 
-The draft model reads only tokens, and no hidden states of the target. So it can *work ahead*: while the target
-verifies a round, it drafts the next round for the likely outcomes (see `dspark_workers.ahead`).
-
-If a text outgrows its slot, the drafter drops the middle. It keeps the opening, which says what the text is about.
+The draft model reads only tokens, and no hidden states of the target. So it can *work ahead*: while the target verifies
+a round, it drafts the next round for the likely outcomes. If a text outgrows its slot, the drafter drops the middle. It
+keeps the opening, which states the topic.
 
 A prompt is prefilled in chunks between the worker's steps. A slot's *backlog* is the tokens that are not yet in its
 KV cache. A round never waits for a long backlog: that request gets no drafts.
@@ -27,18 +26,18 @@ from dspark.models.segments import Logits, Taps
 
 ROUND_BACKLOG = 384
 """The maximum number of tokens that a round prefills before it drafts, for all its requests together."""
-GPU_SLICE = 512
-"""`slice_tokens` on a GPU."""
+GPU_PREFILL_CHUNK_TOKENS = 512
+"""The value of `ModelSlots.slice_tokens` on a GPU."""
 GREEDY_CALIBRATION = (0.35, 1.35)
 SAMPLED_CALIBRATION = (0.25, 0.76)
 """The offset and slope that map the top token's log-odds to the log-odds of its acceptance. They are a logistic fit
 for SmolLM2-135M drafting for SmolLM2-1.7B, on prompts that no benchmark uses."""
 MAX_LOG_ODDS = 8.0
 """The limit to which log-odds are clamped. On the wire, a confidence of 0 would mark the draft as padding."""
-OPENING = 64
+OPENING_TOKENS = 64
 """The number of leading tokens that a slot keeps when it drops the middle of a text, up to an eighth of the slot."""
 BRANCHES_PER_PASS = 6
-"""The tokens in a pass over a token tree. The matmul kernels take at least this many rows with one read of a weight."""
+"""The tokens in one pass over a token tree. The matmul kernels compute this many rows for one read of the weights."""
 
 
 class ModelSlots:
@@ -54,7 +53,7 @@ class ModelSlots:
 
     def __init__(self, contexts: ModelContexts) -> None:
         self._contexts = contexts
-        self._opening = min(OPENING, contexts.capacity // 8)
+        self._opening = min(OPENING_TOKENS, contexts.capacity // 8)
         self.branches_per_pass = BRANCHES_PER_PASS if contexts.tree_capacity else 0
         self._prefill_queue: dict[int, None] = {}  # slots that may have a backlog, served round-robin
         self._unready: set[int] = set()  # slots whose backlog is too long for this round
@@ -101,7 +100,7 @@ class ModelSlots:
 class ModelDrafter(ModelSlots):
     """A draft model with the target's tokenizer.
 
-    `vocab_size` is the draft model's, and it drafts only the first `drafted` ids. `shortlists` restrict the LM
+    `vocab_size` is the draft model's, and it drafts only the first `draft_vocab_size` ids. `shortlists` restrict the LM
     head to likely tokens. A chain ends once the probability that all of it is accepted falls below `stop_below`.
     `ngram_stop_below` replaces that threshold in a round whose drafts the `ngram_guesser` makes cheaper.
     `even_passes` says that a forward pass takes the same time for any token.
@@ -111,7 +110,7 @@ class ModelDrafter(ModelSlots):
         self,
         contexts: ModelContexts,
         vocab_size: int,
-        drafted: int,
+        draft_vocab_size: int,
         stop_below: float,
         *,
         even_passes: bool = True,
@@ -119,7 +118,7 @@ class ModelDrafter(ModelSlots):
         ngram_stop_below: float | None = None,
     ) -> None:
         super().__init__(contexts)
-        self.draft_ids = np.arange(drafted, dtype=np.int32)
+        self.draft_ids = np.arange(draft_vocab_size, dtype=np.int32)
         self.stop_below = stop_below
         self._usual_stop_below = stop_below
         self._ngram_stop_below = ngram_stop_below
@@ -127,7 +126,7 @@ class ModelDrafter(ModelSlots):
         self._vocab_size = vocab_size
         self._shortlists = shortlists
         self._guessed_logits: dict[tuple[int, ...], Logits] = {}  # the rows of the last pass, by slot and chain
-        self._scratch = np.empty(drafted, np.float32)
+        self._scratch = np.empty(draft_vocab_size, np.float32)
         self._dropped_counts: dict[int, int] = {}  # by slot, the number of tokens dropped after the opening
 
     def open(self, slot: int, scope: Hashable) -> None:
@@ -143,15 +142,16 @@ class ModelDrafter(ModelSlots):
         """Drop tokens after the opening, until the slot has dropped `start` tokens in all."""
         del self._contexts.text(slot)[self._opening : self._opening + start - self._dropped_counts[slot]]
         self._dropped_counts[slot] = start
-        self._contexts.rewritten(slot)
+        self._contexts.note_text_rewritten(slot)
 
     def begin(self, chains: Sequence[DraftChain]) -> None:
         super().begin(chains)
         self._guessed_logits.clear()
         if self.ngram_guesser and self._ngram_stop_below is not None:
-            # Working ahead has its own rule for the drafts beyond `stop_below`.
-            is_cheap = len(chains) == 1 and chains[0].policy.ids_only and not chains[0].remember
-            self.stop_below = self._ngram_stop_below if is_cheap else self._usual_stop_below
+            # N-gram guesses serve a single request that sends no distributions. Working ahead (`remember`) has its own
+            # rule for the drafts beyond `stop_below`.
+            uses_ngrams = len(chains) == 1 and chains[0].policy.ids_only and not chains[0].remember
+            self.stop_below = self._ngram_stop_below if uses_ngrams else self._usual_stop_below
         if self._shortlists:
             recent_tokens = {
                 chain.slot: self._contexts.text(chain.slot)[-RECENT:] + self._embeddable(chain.tokens)
@@ -189,7 +189,7 @@ class ModelDrafter(ModelSlots):
         if key not in self._guessed_logits:
             text = self._contexts.text(chain.slot) + tail
             max_guessed = max(0, min(chain.depth - len(tail), self._contexts.capacity - len(text)))
-            # In `ratio` mode most rounds draw at once, so further guesses would be wasted.
+            # With rejection sampling, guessing ends at the first sampled token, so longer guesses would be wasted.
             guesser = self.ngram_guesser if chain.policy.ids_only else None
             guess = (guesser.guess_continuation(text) if guesser else guess_continuation(text))[:max_guessed]
             self._prepare_pass([chain.slot])

@@ -1,6 +1,6 @@
 """Prompt lookup for the draft model itself, which guesses its next drafts so that one pass can yield several.
 
-On a CPU a pass waits for its weights, so a few more tokens in it cost little. Whenever the draft model then chooses a
+On a CPU a pass is memory-bound, so a few more tokens in it cost little. Whenever the draft model then chooses a
 guessed token, the logits after that token are already there. The drafts stay the same, and only take fewer passes.
 
 A pass takes up to three guessed tokens, at about a tenth of its time each. A guess is never sent as a draft unless the
@@ -13,7 +13,7 @@ MAX_MATCH_TOKENS = 3
 
 
 def guess_continuation(text: list[int]) -> list[int]:
-    """Return what followed the latest earlier occurrence of the text's end: one token for each that matches."""
+    """Find the latest earlier match of the text's last n tokens, for the largest n, and return the next n tokens."""
     tokens = array("i", text)
     earlier = tokens[:-1].tobytes()
     for length in range(MAX_MATCH_TOKENS, 0, -1):

@@ -1,7 +1,7 @@
 """An n-gram model that guesses a draft model's next tokens, so that one of its passes can give several drafts.
 
 The draft model's pass also scores the guessed tokens, and each right guess saves a pass. Prompt lookup (`lookup.py`)
-guesses little in a chat. Yet a draft model goes on drafting only while it is confident, which is mostly within common
+guesses little in a chat. But a draft model continues drafting only while it is confident, which is mostly within common
 phrases. So this model counts what followed the last tokens in a corpus of answers, and mixes those counts with prompt
 lookup. Its probabilities also tell how many guesses are worth a further token in the pass.
 
@@ -9,9 +9,9 @@ The corpus is the 2 million tokens of answers that ship with the DSpark drafter 
 models with SmolLM2's tokenizer. It is read-only, and holds nothing of any request. Its index takes 16 MB, and about 0.1
 s to build. `tests/benchmarks/bench_guesses.py` measures what guesses save.
 
-With the target's tokenizer, a request in the acceptance mode `ratio` (rejection sampling) uses only prompt lookup,
-since guessing must end at its first sampled token. For other requests, these guesses make more drafts pay, so
-`--stop-below` has a lower default in their rounds, unless the worker drafts for them between rounds.
+A request that uses rejection sampling and needs no translation gets only prompt lookup, since its guessing must end at
+the first sampled token. For other requests, these guesses make drafts cheaper, so `--stop-below` has a lower default in
+their rounds, unless the worker also drafts for them between rounds.
 """
 
 from collections import Counter
@@ -31,11 +31,11 @@ CONTEXT_BITS = (16, 14, 10, 8)
 MAX_COUNTED_MATCHES = 32
 """The most matches of one context that are counted. They are evenly spaced among all its matches."""
 BACKOFF_COUNT = 2
-"""The count that each distinct next token leaves to the shorter context, as in Witten-Bell smoothing."""
+"""The pseudo-count, per distinct next token, that is reserved for the shorter context, as in Witten-Bell smoothing."""
 LOOKUP_WEIGHTS = (0.15, 0.45, 0.7)
 """The share of the probability that prompt lookup's token gets after a match of one, two or three tokens."""
 MIN_PROBABILITIES = (0.05, 0.2, 0.3)
-"""How likely the guess must be up to its first, second and third token. Each further row of a pass costs more."""
+"""The minimum joint probability of a guess of one, two and three tokens. Each further token costs the pass more."""
 _TOKEN_MASK = (1 << TOKEN_BITS) - 1
 
 

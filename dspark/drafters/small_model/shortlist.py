@@ -1,16 +1,15 @@
 """Chooses the *shortlist*: the subset of the vocabulary for which an MTP head or a draft model computes logits.
 
-The LM head for all 248,320 tokens of Qwen3.5 would cost five times as much as the MTP head's layer. It is a quarter of
-Qwen3-0.6B, and two thirds of Gemma 3 270M.
+The full LM head dominates a draft's cost. In Qwen3.5, its 248,320 tokens cost five times as much as the MTP head's
+layer. It holds a quarter of the weights of Qwen3-0.6B, and two thirds of those of Gemma 3 270M.
 
 A BPE vocabulary lists its tokens by frequency, language by language, and its control tokens last. It is divided into
 *pages* of neighbouring ids. A request gets the first pages, the last ones, and each page that its last 512 tokens have
-used. That serves English and code. Any other (*foreign*) language spreads over too many pages to be learned one page at
-a time, so its text gets more: from a draft model the whole vocabulary, and from an MTP head those *gaps* between its
-pages that are worth their cost.
+used. That suffices for English and code. Text in any other (*foreign*) language uses too many pages to add them one by
+one. For such a text, a draft model takes the whole vocabulary, and an MTP head fills the narrow *gaps* between the used
+pages.
 
-The list depends on the request's committed text and on the models' sizes alone. It depends neither on time, nor on
-other requests, nor on what a round samples.
+The list depends only on the committed text and the models' sizes: not on time, other requests or sampled drafts.
 """
 
 from collections.abc import Callable, Collection, Mapping, Sequence
@@ -21,27 +20,27 @@ from numpy.typing import NDArray
 
 from dspark.models.segments import Logits
 
-USUAL = 32_768
+DEFAULT_LEADING_IDS = 32_768
 """The default number of leading ids in every shortlist, if the vocabulary is more than twice as large."""
 RECENT = 512
 """The number of a text's last tokens whose pages join its shortlist."""
 FALLBACK_TOKENS = 64
 FALLBACK_PAGES = 5
-"""A text whose last `FALLBACK_TOKENS` need this many further pages will soon need others, as most languages do."""
+"""A draft model falls back to the whole vocabulary if the last `FALLBACK_TOKENS` use this many additional pages."""
 LANGUAGE_TOKENS = 128
 """The number of a text's last tokens that tell its language."""
 _COMMON_IDS = range(256, 1024)
 """The first merges of a byte-level BPE vocabulary, which are mostly English function words and pieces of code."""
 _COMMON_WEIGHT = 0.5
 _MIN_FOREIGN_SCORE = 4
-"""English and code have three to six common tokens for each rare token, and other languages at most one.
+"""A passage is foreign if its distinct rare tokens, less `_COMMON_WEIGHT` for each common token, reach this score.
 
-So a passage is foreign if its distinct rare tokens, less `_COMMON_WEIGHT` for each common token, reach this score.
+English and code have three to six common tokens for each rare token, and other languages at most one.
 """
 _GAP_EVIDENCE_TOKENS = 8
-"""A gap stays out only if the passage would have had this many tokens in it, were the gap just worth its cost.
+"""A gap is left out only if the passage should have had this many tokens in it, assuming a break-even token rate.
 
-That errs towards longer lists, since a text's tokens come in clusters, and a gap near break-even costs little.
+This errs towards longer lists, since a text's tokens come in clusters, and a gap near break-even costs little.
 """
 _PRIOR_TOKENS = 32
 """Tokens that are added to a passage's length, so that its first few words do not fill every gap."""
@@ -62,28 +61,30 @@ class Shortlist(NamedTuple):
 class Shortlists:
     """Builds the shortlists of one vocabulary.
 
-    Every list includes the `first` leading ids, where 0 means the whole vocabulary and None means `USUAL`. With
+    Every list includes the first `leading_ids`, where 0 means the whole vocabulary and None the default. With
     `falls_back`, a text that these ids cover badly gets the whole vocabulary.
 
-    With `logit_cost`, a foreign text gets the further pages that pay. `logit_cost` is the share of a round's time that
-    one more id in the list costs.
+    With `logit_cost`, a foreign text gets the further pages that are worth their cost. `logit_cost` is the share of a
+    round's time that one more id in the list costs.
     """
 
     def __init__(
-        self, vocab_size: int, first: int | None, *, falls_back: bool = False, logit_cost: float | None = None
+        self, vocab_size: int, leading_ids: int | None, *, falls_back: bool = False, logit_cost: float | None = None
     ) -> None:
         self._falls_back = falls_back
         self._logit_cost = logit_cost
         self._vocab_size = vocab_size
         self._page_size = max(_MIN_PAGE_SIZE, 1 << ((vocab_size - 1) // _MAX_PAGES).bit_length())
-        if first is None:
-            first = USUAL if vocab_size > 2 * USUAL else 0
+        if leading_ids is None:
+            leading_ids = DEFAULT_LEADING_IDS if vocab_size > 2 * DEFAULT_LEADING_IDS else 0
         starts = np.arange(0, vocab_size, self._page_size)
         self._ids = np.arange(vocab_size, dtype=np.int32)
-        self.minimal = self._from_pages((starts < (first or vocab_size)) | (starts > vocab_size - 2 * self._page_size))
+        is_leading = starts < (leading_ids or vocab_size)
+        is_trailing = starts > vocab_size - 2 * self._page_size
+        self.minimal = self._from_pages(is_leading | is_trailing)
 
-    def after(self, recent: Sequence[int], last: Shortlist) -> Shortlist:
-        """Return the shortlist for the token after `recent`. This is the object `last` if nothing has changed."""
+    def after(self, recent: Sequence[int], previous: Shortlist) -> Shortlist:
+        """Return the shortlist for the token after `recent`. This is the object `previous` if nothing has changed."""
         pages = self.minimal.pages.copy()
         tokens = np.array(recent, np.int64)
         token_pages = tokens // self._page_size
@@ -93,16 +94,16 @@ class Shortlists:
         pages[token_pages] = True
         if self._logit_cost is not None and (passage_length := self._measure_foreign_passage(tokens)):
             pages |= self._fill_gaps(token_pages[-passage_length:], self._logit_cost)
-        return last if np.array_equal(pages, last.pages) else self._from_pages(pages)
+        return previous if np.array_equal(pages, previous.pages) else self._from_pages(pages)
 
     def _measure_foreign_passage(self, tokens: NDArray[np.int64]) -> int:
-        """Return how many of the last tokens are neither English nor code: the suffix with the best score, or none."""
+        """Return how many of the last tokens are neither English nor code: the best-scoring suffix, or 0."""
         newest_first = tokens[::-1][:LANGUAGE_TOKENS]
         is_common = (newest_first >= _COMMON_IDS.start) & (newest_first < _COMMON_IDS.stop)
         scores = np.where(is_common, -_COMMON_WEIGHT, 0.0)
         # A rare token counts once, since English and code repeat their names.
         distinct, indices = np.unique(newest_first, return_index=True)
-        is_rare = (distinct >= USUAL) & ~self.minimal.pages[distinct // self._page_size]
+        is_rare = (distinct >= DEFAULT_LEADING_IDS) & ~self.minimal.pages[distinct // self._page_size]
         scores[indices[is_rare]] = 1.0
         suffix_scores = scores.cumsum()
         return int(suffix_scores.argmax()) + 1 if suffix_scores.max(initial=0) >= _MIN_FOREIGN_SCORE else 0
@@ -110,9 +111,9 @@ class Shortlists:
     def _fill_gaps(self, passage_pages: NDArray[np.int64], logit_cost: float) -> NDArray[np.bool_]:
         """Return the mask of pages for a foreign passage, given the page of each of its tokens.
 
-        If 1 % of a text's tokens cannot be drafted, a round yields about 1 % fewer tokens. So pages pay if their share
-        of the text exceeds their share of a round's time. The passage has no token in a gap between its pages, but that
-        proves little unless the gap is wide or the passage is long.
+        If 1 % of a text's tokens cannot be drafted, a round yields about 1 % fewer tokens. So a page is worthwhile if
+        its share of the text exceeds its share of a round's time. The passage has no token in a gap between its pages,
+        but that proves little unless the gap is wide or the passage is long.
         """
         pages = self.minimal.pages.copy()
         pages[passage_pages] = True
@@ -127,9 +128,10 @@ class Shortlists:
     def union(self, lists: list[Shortlist]) -> Shortlist:
         """Return the shortlist with the pages of all `lists`, reusing one of them if it has all those pages."""
         pages = np.logical_or.reduce([shortlist.pages for shortlist in lists])
-        return next(
-            (shortlist for shortlist in lists if np.array_equal(shortlist.pages, pages)), None
-        ) or self._from_pages(pages)
+        for shortlist in lists:
+            if np.array_equal(shortlist.pages, pages):
+                return shortlist
+        return self._from_pages(pages)
 
     def columns(self, subset: Shortlist, superset: Shortlist) -> NDArray[np.bool_] | slice:
         """Return the index that selects the tokens of `subset` from logits that were computed for `superset`."""

@@ -1,1 +1,1 @@
-"""A draft model with another tokenizer than its target: it reads and writes bytes, and sends the target's tokens."""
+"""Drafting with a model whose tokenizer differs from the target's, by translating tokens through their bytes."""

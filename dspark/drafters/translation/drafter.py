@@ -5,7 +5,7 @@ target token, and yields a *question* whenever it needs the draft model's distri
 tokens that follow the text's finished words. This module batches those questions into forward passes, and caches the
 answers, so a pass that looks ahead for one draft is also the first pass of the next.
 
-The number of passes for a draft depends on its text, so `even_passes` is false. With rejection sampling, only the last
+The number of passes for a draft depends on its text (`even_passes` is false). With rejection sampling, only the last
 draft of a round is then sampled, after all passes, so that the time does not depend on a sampled token.
 
 `dspark.drafters.kind.HostDrafter` describes the methods. A *slot* holds one request, a *chain* is its drafts in a
@@ -24,9 +24,9 @@ from dspark.drafters.small_model.drafter import MAX_LOG_ODDS, ROUND_BACKLOG, Mod
 from dspark.drafters.small_model.lookup import guess_continuation
 from dspark.drafters.small_model.shortlist import RECENT, SlotShortlists
 from dspark.drafters.translation.next_token import (
-    LOOK_AHEAD,
+    MAX_LOOK_AHEAD_PASSES,
     Distribution,
-    NextToken,
+    NextTokenEstimator,
     Question,
     Tail,
     top_probabilities,
@@ -36,14 +36,15 @@ from dspark.models.segments import Logits
 
 GREEDY_CALIBRATION = (0.2, 0.92)
 SAMPLED_CALIBRATION = (0.0, 0.97)
-"""The offset and slope that calibrate acceptance, as in `small_model.drafter`, for SmolLM2-135M and SmolLM3-3B."""
-TRANSLATED_AT_ONCE = 1024
+"""The offset and slope from the top token's log-odds to those of acceptance, fitted on SmolLM2-135M and SmolLM3-3B."""
+TRANSLATION_CHUNK_TOKENS = 1024
 """The number of target tokens that are translated in one chunk, which takes a few milliseconds."""
 _TAIL_RESERVE = 96
 """The positions reserved for the unfinished word and the drafts. A chain that needs more than are left ends early."""
 _FAILED_OUTPUT = DraftOutput(None, nan)
 """A draft output with a confidence of NaN, which fails the step of that request alone."""
 type _Estimate = Generator[Question, None, Distribution]
+"""A running estimate of the next target token. It yields questions, and returns the distribution."""
 
 
 @dataclass(slots=True)
@@ -53,7 +54,7 @@ class _DistributionCache:
     text_length: int = 0
     by_tail: dict[Tail, Distribution] = field(default_factory=dict)
     waiting: dict[tuple[int, ...], tuple[_Estimate, Question]] = field(default_factory=dict)
-    """The estimates of this round's guesses that wait for a pass, by the tokens of their chains."""
+    """The estimates that wait for a pass over a token tree, by the tokens of their chains."""
 
     def has_answer(self, question: Question) -> bool:
         """Return whether all distributions that the question asks for are cached."""
@@ -94,7 +95,7 @@ class TranslatingDrafter(ModelSlots):
         self._logits = np.full(len(self.draft_ids), -np.inf, np.float32)
         self._candidate_tokens = list[int]()
         self._scratch = np.empty(len(translator.draft.pieces), np.float32)
-        translator.target.longer_share(b" ")  # sorts the vocabulary, which no round should wait for
+        translator.target.longer_token_probability(b" ")  # Sort the vocabulary now, instead of in a round.
 
     def open(self, slot: int, scope: Hashable) -> None:
         super().open(slot, scope)
@@ -156,10 +157,11 @@ class TranslatingDrafter(ModelSlots):
                 except StopIteration as end:
                     finished_distributions[slot] = end.value
                     continue
-                if len(questions[slot][0]) >= self._contexts.rollback:  # it could not be rolled back
+                tail, _ = questions[slot]
+                if len(tail) >= self._contexts.rollback:  # A recurrent state could not roll back so many tokens.
                     finished_distributions[slot] = {}
                     del questions[slot]
-            running_estimates = {slot: running_estimates[slot] for slot in self._answer(questions)}
+            running_estimates = {slot: running_estimates[slot] for slot in self._answer_in_batch(questions)}
         return (
             self._make_output(chain, finished_distributions[chain.slot])
             if chain.slot in finished_distributions
@@ -168,7 +170,7 @@ class TranslatingDrafter(ModelSlots):
         )
 
     def branch_logits(self, chains: Sequence[DraftChain]) -> Iterator[tuple[int, DraftOutput | None]]:
-        """Finish the chains that need no more pass, or if there are none, run the next pass of as many as fit.
+        """Yield the outputs of the chains that need no further pass, or else run one pass for as many chains as fit.
 
         The caller replaces the finished chains before it asks again, so every pass has a full batch.
         """
@@ -196,7 +198,7 @@ class TranslatingDrafter(ModelSlots):
         # A tree begins after the committed text, so it can neither prefill that nor give the logits of its last token.
         tree_questions = [(tail, count) for tail, count in questions if count <= len(tail)]
         if self._contexts.backlog(slot) or questions[0] not in tree_questions:
-            return bool(self._answer({slot: questions[0]}))
+            return bool(self._answer_in_batch({slot: questions[0]}))
         if self._shortlists:
             self._shortlists.prepare_pass([slot])
         answers = self._contexts.branch_logits(slot, tree_questions, self.branches_per_pass)
@@ -209,8 +211,8 @@ class TranslatingDrafter(ModelSlots):
         return ROUND_BACKLOG + 1 if self._views[slot].untranslated else super()._backlog(slot)
 
     def _translate(self, slot: int) -> None:
-        if self._views[slot].translate(TRANSLATED_AT_ONCE):
-            self._contexts.rewritten(slot)
+        if self._views[slot].translate(TRANSLATION_CHUNK_TOKENS):
+            self._contexts.note_text_rewritten(slot)
             self._distributions[slot] = _DistributionCache()
 
     def _estimate_next_token(self, chain: DraftChain) -> _Estimate:
@@ -218,14 +220,13 @@ class TranslatingDrafter(ModelSlots):
         translator = self._translator
         tail, unfinished_count = view.tail(chain.tokens)
         length = len(view.draft_tokens) + len(tail)
-        if chain.slot in self._unready or not 0 < length < self._contexts.capacity - LOOK_AHEAD:
+        if chain.slot in self._unready or not 0 < length < self._contexts.capacity - MAX_LOOK_AHEAD_PASSES:
             return {}
-        estimator = NextToken(
-            translator.target, translator.draft, self._distributions[chain.slot].by_tail, chain.tokens[-1]
-        )
+        known_distributions = self._distributions[chain.slot].by_tail
+        estimator = NextTokenEstimator(translator.target, translator.draft, known_distributions, chain.tokens[-1])
         return (yield from estimator.estimate(tail, min(unfinished_count, length - 1), _stop_probability(chain)))
 
-    def _answer(self, questions: dict[int, Question]) -> list[int]:
+    def _answer_in_batch(self, questions: dict[int, Question]) -> list[int]:
         """Answer all questions in one pass, and cache the distributions. Return the slots whose logits are finite."""
         if not questions:
             return []
@@ -268,11 +269,8 @@ class TranslatingDrafter(ModelSlots):
         self._logits[self._candidate_tokens] = [log(probabilities[token]) for token in self._candidate_tokens]
         top_probability = max(probabilities.values())
         offset, slope = _calibration(chain)
-        return DraftOutput(
-            self._logits,
-            offset
-            + slope * max(min(log(top_probability / max(1 - top_probability, 1e-9)), MAX_LOG_ODDS), -MAX_LOG_ODDS),
-        )
+        log_odds = log(top_probability / max(1 - top_probability, 1e-9))
+        return DraftOutput(self._logits, offset + slope * max(min(log_odds, MAX_LOG_ODDS), -MAX_LOG_ODDS))
 
 
 def _calibration(chain: DraftChain) -> tuple[float, float]:

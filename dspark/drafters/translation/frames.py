@@ -1,6 +1,6 @@
 """Translates the markup of the target's chat template into the markup of a draft model with another tokenizer.
 
-A frame is a run of such markup: what a template writes between messages, or the special tokens around reasoning and
+A *frame* is a run of such markup: what a template writes between messages, or the special tokens around reasoning and
 tool calls. The target's frames are recognized from their tokens alone, since a worker may have only the target's
 vocabulary. The drafter's frames come from its template. A misread frame only lowers the acceptance rate.
 """
@@ -12,7 +12,7 @@ from contextlib import suppress
 from dspark.drafters.translation.vocabulary import TranslationVocabulary
 from dspark.models.text.tokenizer import ChatTemplateError, ChatTokenizer
 
-LONGEST_FRAME = 24
+MAX_FRAME_TOKENS = 24
 _ROLES = {
     **dict.fromkeys(("system", "developer"), "system"),
     **dict.fromkeys(("user", "human", "tool", "ipython", "observation"), "user"),
@@ -31,11 +31,11 @@ _CALL_MARKERS = {
 }
 # Four sentinel messages, at which `turns_of` cuts a rendered chat.
 _SYSTEM = "Qsystemq"
-_USER = "Quserq"
+_FIRST_USER = "Quserq"
 _ANSWER = "Qanswerq"
-_LATER = "Qlaterq"
+_LATER_USER = "Qlaterq"
 _PLAIN_TURNS = "User: ", "User: ", "\n\nUser: ", "\n\nAssistant:"
-"""The turns of a model without a template."""
+"""The result of `turns_of` for a model without a template."""
 
 
 class FrameTranslator:
@@ -70,32 +70,36 @@ class FrameTranslator:
         }
         self._turns = {turn_key: self._encode_turn(text, *turn_key) for turn_key, text in turn_headers.items()}
 
-    def goes_on(self, frame: Sequence[int], token: int) -> bool:
+    def continues_frame(self, frame: Sequence[int], token: int) -> bool:
         """Return whether `token` continues the frame, as a marker, white space, or the name of a role or channel."""
-        if len(frame) >= LONGEST_FRAME:
+        if len(frame) >= MAX_FRAME_TOKENS:
             return False
         if token in self.markers:
             return True
         *earlier_parts, (marker, text) = self._parts([*frame, token])
         if not text.strip():
             return True
-        allowed_names = _CHANNELS if "channel" in marker else () if _role([*earlier_parts, (marker, b"")]) else _ROLES
+        has_channel = "channel" in marker
+        if not has_channel and _role([*earlier_parts, (marker, b"")]):
+            return False  # The frame already names its role, so this text belongs to the message.
         word = text.decode(errors="replace")
-        return any(name.startswith(word) or name == word.rstrip() for name in allowed_names)
+        return any(name.startswith(word) or name == word.rstrip() for name in (_CHANNELS if has_channel else _ROLES))
 
     def translate(self, frame: Sequence[int], is_first: bool) -> tuple[int, ...]:
-        """Return the draft model's tokens for a frame of the target's."""
+        """Return the draft model's tokens for a frame of the target's. `is_first` says that it begins the text."""
         parts = self._parts(frame)
         role = _role(parts)
-        tokens = list(self._turns[role, is_first] if role else self.start if is_first else ())
+        bos_tokens = self.start if is_first else ()
+        tokens = list(self._turns[role, is_first] if role else bos_tokens)
         for marker, text in parts:
             if marker in _CALL_MARKERS or (marker in _REASONING_MARKERS and self._has_reasoning):
                 tokens += self._draft.spell(_CALL_MARKERS.get(marker) or _REASONING_MARKERS[marker])
             elif role:
-                continue  # the drafter's turn stands for all of it
+                continue  # The draft model's own turn header replaces this marker and its text.
             elif marker in self._draft_controls and not (is_first and (self._draft_controls[marker],) == self.start):
                 tokens.append(self._draft_controls[marker])
-            tokens += () if "channel" in marker else self._draft.spell(text)
+            if "channel" not in marker:
+                tokens += self._draft.spell(text)
         return tuple(tokens)
 
     def _parts(self, frame: Sequence[int]) -> list[tuple[str, bytes]]:
@@ -128,12 +132,12 @@ def turns_of(tokenizer: ChatTokenizer) -> tuple[str, str, str, str]:
     """Return what the template writes before a system message, a first and a later user message, and an answer."""
     system, user, answer, later = (
         {"role": role, "content": text}
-        for role, text in (("system", _SYSTEM), ("user", _USER), ("assistant", _ANSWER), ("user", _LATER))
+        for role, text in (("system", _SYSTEM), ("user", _FIRST_USER), ("assistant", _ANSWER), ("user", _LATER_USER))
     )
     _, before_first_user, before_user, before_answer = _PLAIN_TURNS
     with suppress(ChatTemplateError, ValueError):
         text = tokenizer.apply_chat_template([user, answer, later])
-        before_first_user, _, before_user, before_answer = re.split(f"{_USER}|{_ANSWER}|{_LATER}", text)
+        before_first_user, _, before_user, before_answer = re.split(f"{_FIRST_USER}|{_ANSWER}|{_LATER_USER}", text)
     before_system = before_first_user
     with suppress(ChatTemplateError, ValueError):
         before_system, _ = tokenizer.apply_chat_template([system, user]).split(_SYSTEM)

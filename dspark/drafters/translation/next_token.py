@@ -1,9 +1,9 @@
 """Estimates the distribution of the target's next token with a model that has another tokenizer.
 
-The target's last token may end inside a drafter token. So the drafter is also asked a few tokens earlier, for
-tokens that begin with what has been written since (token healing). The target's next token may also span several
-drafter tokens. So the likeliest continuation is followed until it cannot become a longer target token, or has
-become too unlikely to be worth a pass.
+The target's last token may end inside a drafter token. So the drafter also predicts from a few tokens earlier, and only
+its tokens that begin with the text since then count (token healing). The target's next token may also span several
+drafter tokens. So the likeliest continuation is extended, one pass per token (*look-ahead*), until it cannot become a
+longer target token, or is too unlikely to be worth a pass.
 
 The estimate need not be the true distribution of either model. The output stays exact because the verifier gets the
 same draft distribution that the draft was sampled from.
@@ -23,10 +23,10 @@ from dspark.sampling.dyadic import Int32s, top_indices
 
 MAX_HEALED_TOKENS = 3
 """The maximum number of the drafter's last tokens that token healing may replace."""
-LOOK_AHEAD = 6
+MAX_LOOK_AHEAD_PASSES = 6
 """The maximum number of extra passes for one target token."""
-LIKELY_LONGER = 0.35
-"""The `longer_share` above which looking ahead pays for a chain's last draft, where no later draft reuses the pass."""
+MIN_LONGER_PROBABILITY = 0.35
+"""For a chain's last draft, look ahead only if a longer token is this likely, since no later draft reuses the pass."""
 MIN_FOLLOWED_PROBABILITY = 0.4
 """The probability below which a continuation is not worth another pass, if it ends its chain anyway.
 
@@ -62,10 +62,7 @@ def top_probabilities(logits: Logits, ids: Int32s | None, scratch: Logits) -> Di
 
 
 class _Continuation(NamedTuple):
-    """A continuation by one drafter token.
-
-    `text` is its new bytes, and `token` the target token that they begin with.
-    """
+    """A continuation by one drafter token. `text` is its new bytes, and `token` the target token they begin with."""
 
     probability: float
     tail: Tail
@@ -73,36 +70,40 @@ class _Continuation(NamedTuple):
     token: int
 
 
-class NextToken:
-    """The estimate for one position of a chain, which follows the target token `last`.
+class NextTokenEstimator:
+    """The estimate for one position of a chain, which follows the target token `last_token`.
 
     `known` caches the draft model's distribution after each tail. Whenever a method yields a `Question`, the caller
     adds the answer to `known` before it resumes the generator.
     """
 
     def __init__(
-        self, target: TranslationVocabulary, draft: TranslationVocabulary, known: Mapping[Tail, Distribution], last: int
+        self,
+        target: TranslationVocabulary,
+        draft: TranslationVocabulary,
+        known: Mapping[Tail, Distribution],
+        last_token: int,
     ) -> None:
         self._target = target
         self._draft = draft
         self._known_distributions = known
-        self._last = target.pieces[last]
-        """The bytes of the last target token."""
+        self._last_piece = target.pieces[last_token]
 
     def estimate(self, tail: Tail, unfinished: int, ends_below: float) -> Generator[Question, None, Distribution]:
         """Return the probabilities of target tokens, in no order, or none if the drafter would end its message.
 
-        `tail` and `unfinished` come from `TranslatedText.tail`. A draft with a probability below `ends_below` ends the
-        chain.
+        The last `unfinished` tokens of `tail` may still merge with later text. A draft with a probability below
+        `ends_below` ends the request's drafts for this round.
         """
+        # Heal the last tokens, and continue the likeliest tokenization of the text.
         heal_start = len(tail) - min(unfinished, MAX_HEALED_TOKENS)
         unknown_lengths = [
             length for length in range(heal_start, len(tail)) if tail[:length] not in self._known_distributions
         ]
         if unknown_lengths:
             yield tail, len(tail) - unknown_lengths[0] + 1
-        continuations, spellings = self._heal(tail, heal_start)
-        weight, tail = max(spellings)
+        continuations, tokenizations = self._heal(tail, heal_start)
+        weight, tail = max(tokenizations)
         if tail not in self._known_distributions:
             yield tail, 1
         distribution = self._known_distributions[tail]
@@ -112,40 +113,37 @@ class NextToken:
         best_continuation = max(continuations, default=None)
         if best_continuation is None or best_continuation.probability <= weight * end_probability:
             return {}
-        unlisted_probability = sum(probability for probability, _ in spellings) - weight * (
-            sum(distribution.values()) - end_probability
-        )
-        total_probability = max(unlisted_probability, 0.0) + sum(
-            continuation.probability for continuation in continuations
-        )
+        # Normalise over the continuations and the probability outside the top-k, and add them up by target token.
+        listed_probability = weight * (sum(distribution.values()) - end_probability)
+        unlisted_probability = max(sum(probability for probability, _ in tokenizations) - listed_probability, 0.0)
+        total = unlisted_probability + sum(continuation.probability for continuation in continuations)
         probabilities = defaultdict[int, float](float)
         for continuation in continuations:
-            probabilities[continuation.token] += (
-                0.0 if continuation is best_continuation else continuation.probability / total_probability
-            )
-        is_last = (
-            probabilities[best_continuation.token] + best_continuation.probability / total_probability < ends_below
-        )
-        min_share = LIKELY_LONGER if is_last else 0.0
+            share = 0.0 if continuation is best_continuation else continuation.probability / total
+            probabilities[continuation.token] += share
+        # The best continuation may grow into a longer target token, so the look-ahead assigns its probability.
+        best_continuation = best_continuation._replace(probability=best_continuation.probability / total)
+        is_last_draft = probabilities[best_continuation.token] + best_continuation.probability < ends_below
+        min_longer_probability = MIN_LONGER_PROBABILITY if is_last_draft else 0.0
         min_probability = min(ends_below, MIN_FOLLOWED_PROBABILITY)
-        best_continuation = best_continuation._replace(probability=best_continuation.probability / total_probability)
-        yield from self._follow(best_continuation, min_share, min_probability, probabilities)
+        yield from self._look_ahead(best_continuation, min_longer_probability, min_probability, probabilities)
         return probabilities
 
     def _heal(self, tail: Tail, heal_start: int) -> tuple[list[_Continuation], list[tuple[float, Tail]]]:
-        """Return the continuations that replace tokens from `heal_start` on, and the text's likely tokenizations."""
+        """Return the continuations that replace tokens from `heal_start` on, and (probability, tokenization) pairs."""
         pieces = self._draft.pieces
         continuations = list[_Continuation]()
-        spellings = []
+        tokenizations = []
         weight = 1.0
         for length in range(heal_start, len(tail)):
             distribution = self._known_distributions[tail[:length]]
             written_bytes = b"".join([pieces[token] for token in tail[length:]])
             continuations += self._continuations(tail[:length], written_bytes, weight)
             if length < len(tail) - 1 and (merged_token := self._draft.ids.get(written_bytes, -1)) in distribution:
-                spellings.append((weight * distribution[merged_token], (*tail[:length], merged_token)))
+                tokenizations.append((weight * distribution[merged_token], (*tail[:length], merged_token)))
+            # A token outside the top-k gets half the lowest listed probability.
             weight *= distribution.get(tail[length]) or max(min(distribution.values()) / 2, 1e-12)
-        return continuations, [*spellings, (weight, tail)]
+        return continuations, [*tokenizations, (weight, tail)]
 
     def _continuations(self, tail: Tail, written: bytes, weight: float) -> Iterator[_Continuation]:
         """Yield the likely tokens after `tail` that begin with the bytes `written` and add more."""
@@ -153,32 +151,36 @@ class NextToken:
             piece = self._draft.pieces[draft_token]
             if len(piece) > len(written) and piece.startswith(written):
                 text = piece[len(written) :]
-                if (token := self._target.first(text)) is not None and not self._would_join(token):
+                if (token := self._target.longest_prefix_token(text)) is not None and not self._would_join(token):
                     yield _Continuation(weight * probability, (*tail, draft_token), text, token)
 
     def _would_join(self, token: int) -> bool:
         """Return whether the target's tokenizer would merge `token` with the last token."""
-        joined_bytes = self._last + self._target.pieces[token]
+        joined_bytes = self._last_piece + self._target.pieces[token]
         target = self._target
         if joined_bytes.isspace():
             return self._absorbs_last_token(joined_bytes + b"a")
         is_token = joined_bytes in target.ids
         if is_token and _SPACE_OR_PUNCTUATION.fullmatch(joined_bytes):
             return self._absorbs_last_token(joined_bytes + b"\n\n")
-        return is_token and bool(self._last)
+        return is_token and bool(self._last_piece)
 
     def _absorbs_last_token(self, text: bytes) -> bool:
-        return bool(self._last) and self._target.pieces[self._target.spell(text)[0]] != self._last
+        return bool(self._last_piece) and self._target.pieces[self._target.spell(text)[0]] != self._last_piece
 
-    def _follow(
-        self, continuation: _Continuation, min_share: float, min_probability: float, probabilities: Distribution
+    def _look_ahead(
+        self,
+        continuation: _Continuation,
+        min_longer_probability: float,
+        min_probability: float,
+        probabilities: Distribution,
     ) -> Generator[Question]:
         """Look ahead, and divide a continuation's probability among the target tokens that it may grow into."""
         probability, tail, text, token = continuation
         pieces = self._draft.pieces
-        for _ in range(LOOK_AHEAD):
-            looks_complete = self._target.longer_share(text) <= min_share
-            if looks_complete and (min_share or not _SPACE_OR_PUNCTUATION.fullmatch(text)):
+        for _ in range(MAX_LOOK_AHEAD_PASSES):
+            looks_complete = self._target.longer_token_probability(text) <= min_longer_probability
+            if looks_complete and (min_longer_probability or not _SPACE_OR_PUNCTUATION.fullmatch(text)):
                 break
             if probability < min_probability:
                 break
@@ -206,7 +208,7 @@ class NextToken:
         The longest match is faster and usually the same. It is also the only choice for a text with a partial
         character.
         """
-        longest = self._target.first(text)
+        longest = self._target.longest_prefix_token(text)
         if longest is None or (is_exact and text.decode(errors="ignore").encode() == text):
             return self._target.spell(text)[0]
         return longest

@@ -14,8 +14,10 @@ from dspark.drafters.translation.vocabulary import TranslationVocabulary
 
 LONG_WORD = 48
 """The number of bytes after which text without spaces is cut between two visible characters."""
-LONGEST_WORD = 144
+MAX_WORD_BYTES = 144
 """The number of bytes after which text is cut anywhere."""
+_SPACE = 0x20
+_UTF8_CONTINUATION_BYTES = range(0x80, 0xC0)
 
 
 class TranslatedWord(NamedTuple):
@@ -23,7 +25,7 @@ class TranslatedWord(NamedTuple):
 
     tokens: tuple[int, ...] = ()
     text: bytes | None = b""
-    is_first: bool = True
+    is_first: bool = True  # whether it begins the text
 
 
 class WordTranslator:
@@ -40,14 +42,14 @@ class WordTranslator:
         """Continue the unfinished `word` with `tokens`, and yield the resulting words. The last is unfinished."""
         for token in tokens:
             piece = None if token in self.frames.markers else self.target.pieces[token]
-            if word.text is None and self.frames.goes_on(word.tokens, token):
+            if word.text is None and self.frames.continues_frame(word.tokens, token):
                 word = TranslatedWord((*word.tokens, token), None, word.is_first)
             elif word.text and piece and not _is_word_boundary(word.text, piece):
                 word = TranslatedWord((*word.tokens, token), word.text + piece, word.is_first)
             else:
                 if word.tokens:
                     yield word
-                word = TranslatedWord((token,), piece, not word.tokens)
+                word = TranslatedWord((token,), piece, is_first=not word.tokens)
         yield word
 
     def spell(self, word: TranslatedWord) -> Sequence[int]:
@@ -58,13 +60,13 @@ class WordTranslator:
 
 
 def _is_word_boundary(text: bytes, piece: bytes) -> bool:
-    if len(text) >= LONGEST_WORD:
+    if len(text) >= MAX_WORD_BYTES:
         return True
     if text[-1:].isspace():
         return False
-    if piece[0] == 0x20:
+    if piece[0] == _SPACE:
         return len(piece) > 1 and not piece[1:2].isspace()
-    return len(text) >= LONG_WORD and not piece[:1].isspace() and not 0x80 <= piece[0] < 0xC0  # UTF-8 continuation
+    return len(text) >= LONG_WORD and not piece[:1].isspace() and piece[0] not in _UTF8_CONTINUATION_BYTES
 
 
 class TranslatedText:
@@ -92,9 +94,8 @@ class TranslatedText:
 
     def translate(self, count: int) -> bool:
         """Translate up to `count` queued tokens. Return whether the window slid, which drops about half of it."""
-        *finished_words, self._unfinished_word = self._translator.words(
-            self._unfinished_word, self.untranslated[:count]
-        )
+        words = self._translator.words(self._unfinished_word, self.untranslated[:count])
+        *finished_words, self._unfinished_word = words
         del self.untranslated[:count]
         has_moved = False
         for word in finished_words:
@@ -114,6 +115,5 @@ class TranslatedText:
         if not last_word.text:
             return (*tail, *self._translator.spell(last_word)), 0
         unfinished_tokens = self._translator.draft.spell_unfinished(last_word.text)
-        return (*tail, *(self._translator.frames.start if last_word.is_first else ()), *unfinished_tokens), len(
-            unfinished_tokens
-        )
+        bos_tokens = self._translator.frames.start if last_word.is_first else ()
+        return (*tail, *bos_tokens, *unfinished_tokens), len(unfinished_tokens)

@@ -14,9 +14,9 @@ from numpy.typing import NDArray
 from dspark.models.text.tokenizer import ChatTokenizer
 from dspark.targets.token_table import TokenTable
 
-REMEMBERED_WORDS = 1 << 15
+_CACHED_WORDS = 1 << 15
 _INVALID_UTF8 = re.compile("([\udc80-\udcff]+)")
-"""Bytes that are no whole character, as `surrogateescape` gives them."""
+"""Matches the bytes of incomplete characters, after decoding with `surrogateescape`."""
 _ZIPF_OFFSET = 1000
 """BPE numbers its tokens by how common they are, so by Zipf's law a token has a share of 1 / (id + this)."""
 
@@ -27,7 +27,7 @@ class TranslationVocabulary:
     `pieces` holds the bytes of each id, and is empty for control tokens and padding. `controls` holds the text of each
     control token. For a target, a `TokenTable` that can encode may replace the tokenizer.
 
-    `ids` maps a piece to its token. `spell` and `first` are the cached forms of `_spell` and `_first`.
+    `ids` maps a piece to its token. `spell` and `longest_prefix_token` are cached forms of the private methods.
     """
 
     def __init__(self, tokenizer: ChatTokenizer | TokenTable, size: int) -> None:
@@ -40,8 +40,8 @@ class TranslationVocabulary:
             # Of two tokens with the same bytes the later is the usual one: SentencePiece's single bytes come first.
             self.ids = {piece: token for token, piece in enumerate(self.pieces) if piece}
         self._max_piece_bytes = max(map(len, self.ids))
-        self.spell = lru_cache(REMEMBERED_WORDS)(self._spell)
-        self.first = lru_cache(REMEMBERED_WORDS)(self._first)
+        self.spell = lru_cache(_CACHED_WORDS)(self._spell)
+        self.longest_prefix_token = lru_cache(_CACHED_WORDS)(self._longest_prefix_token)
 
     def _spell(self, data: bytes) -> tuple[int, ...]:
         """Encode exactly these bytes, without control tokens. A byte that no token has is left out."""
@@ -82,16 +82,19 @@ class TranslationVocabulary:
         tokens = []
         offset = 0
         while offset < len(data):
-            token = self._first(data[offset : offset + self._max_piece_bytes])
-            tokens += [] if token is None else [token]
-            offset += 1 if token is None else len(self.pieces[token])
+            token = self._longest_prefix_token(data[offset : offset + self._max_piece_bytes])
+            if token is None:
+                offset += 1
+            else:
+                tokens.append(token)
+                offset += len(self.pieces[token])
         return tokens
 
-    def _first(self, data: bytes) -> int | None:
+    def _longest_prefix_token(self, data: bytes) -> int | None:
         """Return the longest token that these bytes begin with, or None."""
         return next((self.ids[data[:end]] for end in range(len(data), 0, -1) if data[:end] in self.ids), None)
 
-    def longer_share(self, data: bytes) -> float:
+    def longer_token_probability(self, data: bytes) -> float:
         """Estimate the probability that a token which begins with `data` is longer than it. Return 0 if none is."""
         sorted_pieces, cumulative_shares = self._sorted_pieces
         first = bisect_left(sorted_pieces, data)
@@ -99,10 +102,8 @@ class TranslationVocabulary:
         if first == end:
             return 0.0
         first_longer = first + 1 if sorted_pieces[first] == data else first
-        return float(
-            (cumulative_shares[end] - cumulative_shares[first_longer])
-            / (cumulative_shares[end] - cumulative_shares[first])
-        )
+        longer_share = cumulative_shares[end] - cumulative_shares[first_longer]
+        return float(longer_share / (cumulative_shares[end] - cumulative_shares[first]))
 
     @cached_property
     def _sorted_pieces(self) -> tuple[list[bytes], NDArray[np.float64]]:

@@ -1,1 +1,1 @@
-"""Rounds that stay on a GPU: one upload, a few graphs, and one download."""
+"""DSpark and DFlash drafters on a GPU, where a round is one upload, a few CUDA graphs, and one download."""

@@ -31,7 +31,7 @@ from dspark.drafters.blocks.on_device.block_steps import (
     BlockSteps,
 )
 from dspark.drafters.kind import DraftChain, GpuRoundShape
-from dspark.drafters.round_buffers import SHORTEST_SPAN, doublings, rounded_up
+from dspark.drafters.round_buffers import SHORTEST_SPAN, bucket_sizes, rounded_up
 from dspark.models.segments import Taps
 
 _BF16_ONE = 0x3F80
@@ -47,23 +47,22 @@ class DeviceBlockDrafter(BlockSlots):
     """
 
     def __init__(self, steps: BlockSteps, draft_ids: NDArray[np.int32], length: int) -> None:
-        super().__init__(draft_ids, steps.padding_slot, favours_repetition=steps.searched_tokens > 0)
+        super().__init__(draft_ids, slots=steps.padding_slot, favours_repetition=steps.searched_tokens > 0)
         self.buffers = steps.buffers
         self.first = steps.first
         self.next = steps.next
         self.eager_because = steps.eager_because
         self._steps = steps
-        unsharded_sizes = steps.whole
-        self._window_tokens = unsharded_sizes.tail
+        self._window_tokens = steps.unsharded_sizes.tail
         """The sliding window of the drafter's attention, or None if it attends to its whole context."""
         if self._window_tokens and self._window_tokens <= SHORTEST_SPAN:
             # Attention then costs the same at every context length.
             self.spans = [length]
         else:
-            self.spans = doublings(SHORTEST_SPAN, length)
+            self.spans = bucket_sizes(SHORTEST_SPAN, length)
         self._rows = steps.buffers.host_rows
-        self._pending_rows = 0
-        self._taps = self._rows[:, ROW_TAPS:].view(np.uint16)[:, : unsharded_sizes.tap_width]
+        self._pending_rows = 0  # the number of context rows that wait for the next upload
+        self._taps = self._rows[:, ROW_TAPS:].view(np.uint16)[:, : steps.unsharded_sizes.tap_width]
 
     @torch.inference_mode()
     def move(self, slot: int, start: int) -> None:
@@ -80,7 +79,7 @@ class DeviceBlockDrafter(BlockSlots):
         context_length = self._ends[slot] - self._starts[slot]
         if self._window_tokens:
             taps = taps[-self._window_tokens :]
-            # The KV cache is a ring buffer, so more than one window in an upload would write a cell twice.
+            # The KV cache is a ring buffer, so more than one window in an upload would write an entry twice.
             if len(taps) + np.count_nonzero(self._rows[: self._pending_rows, ROW_SLOT] == slot) > self._window_tokens:
                 self.catch_up()
         while len(taps):
@@ -101,7 +100,7 @@ class DeviceBlockDrafter(BlockSlots):
         count = self._pending_rows
         self._pending_rows = 0
         if count:
-            self._steps.upload(0, count)
+            self._steps.upload(batch=0, rows=count)
             self.buffers.wait()  # the next rows go into the same buffer
             self._steps.write(count)
         return count > 0
@@ -112,7 +111,7 @@ class DeviceBlockDrafter(BlockSlots):
 
     def stage(self, chains: Sequence[DraftChain], batch: int) -> int:
         """Fill in one record for each chain, pad the records to `batch`, and return the context-length bucket."""
-        if self._pending_rows > self._steps.rows_of_round(batch):
+        if self._pending_rows > self._steps.max_context_rows(batch):
             self.catch_up()
         _, records = self.buffers.host_records(batch)
         # Every record starts as padding, which is an empty context in the spare slot.

@@ -10,6 +10,7 @@ those buffers with one *record* per request, and one *context row* per newly com
 A *slot* is one request's part of the KV cache. A draft's *confidence* is the estimated chance that it is accepted.
 """
 
+import math
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -49,8 +50,8 @@ class _Tables(NamedTuple):
 class BlockSteps:
     """The steps of a block drafter's round on a GPU.
 
-    `network` is this rank's shard, and `whole` has the sizes before sharding. One extra slot takes the padding. The
-    last `searched` tokens of each text are searched for repetitions, so 0 turns the bonus off.
+    `network` is this rank's shard. One extra slot takes the batch's padding. Prompt lookup searches the last
+    `searched_tokens` of each text, so 0 turns its bonus off.
     """
 
     eager_because: str | None = None
@@ -59,32 +60,39 @@ class BlockSteps:
     def __init__(
         self,
         network: TorchBlockNetwork[Any],
-        whole: BlockSizes,
+        unsharded_sizes: BlockSizes,
         draft_ids: NDArray[np.int32],
         slots: int,
         length: int,
         searched_tokens: int,
     ) -> None:
-        self.whole = whole
+        self.unsharded_sizes = unsharded_sizes
         self.padding_slot = slots
         self.searched_tokens = searched_tokens
         self._network = network
         self._kv_cache = network.new_memory(slots + 1, length)
-        rows = max(MIN_UPLOAD_TOKENS, self.rows_of_round(min(slots, MAX_REQUESTS)))
-        buffer_sizes = TEXT + searched_tokens, rows, ROW_TAPS + -(-whole.tap_width // 4)
-        self.buffers = RoundBuffers(network.device, slots, whole.block_size, whole.draft_vocab_size, *buffer_sizes)
-        logit_indices = np.full(whole.vocab_size + 1, -1)
+        rows = max(MIN_UPLOAD_TOKENS, self.max_context_rows(min(slots, MAX_REQUESTS)))
+        self.buffers = RoundBuffers(
+            network.device,
+            slots,
+            unsharded_sizes.block_size,
+            unsharded_sizes.draft_vocab_size,
+            request_words=TEXT + searched_tokens,
+            rows=rows,
+            row_words=ROW_TAPS + math.ceil(unsharded_sizes.tap_width / 4),
+        )
+        logit_indices = np.full(unsharded_sizes.vocab_size + 1, -1)
         logit_indices[draft_ids] = np.arange(len(draft_ids))
         bonuses = [
             [bias.get(n, 0.0) for n in range(MAX_NGRAM + 1)]
             for bias in (SAMPLED_REPETITION_BIAS, GREEDY_REPETITION_BIAS)
         ]
         self._tables = _Tables(*(torch.tensor(table, device=network.device) for table in (logit_indices, bonuses)))
-        self._saved: dict[str, Tensor] = {}
+        self._saved: dict[str, Tensor] = {}  # what one step of a round keeps for the next
 
-    def rows_of_round(self, batch: int) -> int:
+    def max_context_rows(self, batch: int) -> int:
         """Return the most context rows that a round writes: each request's last anchor and accepted drafts."""
-        return batch * (self.whole.block_size + 1)
+        return batch * (self.unsharded_sizes.block_size + 1)
 
     def upload(self, batch: int, rows: int) -> None:
         self.buffers.upload(batch, rows)
@@ -101,7 +109,7 @@ class BlockSteps:
         """Write the round's context rows into the KV cache, run the forward pass, and predict the first draft."""
         network = self._network
         _, records = self.buffers.records(shape.batch)
-        rows = self.buffers.rows[: self.rows_of_round(shape.batch)]
+        rows = self.buffers.rows[: self.max_context_rows(shape.batch)]
         is_new = torch.arange(len(rows), device=network.device) < records[:1, UPLOADED_ROWS]
         self._write(rows, torch.where(is_new, rows[:, ROW_SLOT], self.padding_slot))
         hidden = network.blocks(
@@ -111,14 +119,9 @@ class BlockSteps:
         hidden = self._save("hidden", hidden)
         recent_tokens = records[:, -MAX_NGRAM:]
         # An unknown token is -1 in the text. It becomes -2 in the query, so that two unknown tokens do not match.
-        self._predict(
-            shape,
-            base_logits[:, 0],
-            hidden[:, 0],
-            records[:, ANCHOR],
-            None,
-            recent_tokens.where(recent_tokens >= 0, -2),
-        )
+        recent_tokens = recent_tokens.where(recent_tokens >= 0, -2)
+        anchors = records[:, ANCHOR]
+        self._predict(shape, base_logits[:, 0], hidden[:, 0], anchors, state=None, recent_tokens=recent_tokens)
 
     def next(self, shape: GpuRoundShape) -> None:
         """Predict the draft at `buffers.position`, from the saved pass and the tokens that were just sampled."""
@@ -129,7 +132,7 @@ class BlockSteps:
         self._predict(shape, base, hidden, previous_tokens, saved.get("state"), recent_tokens)
 
     def _write(self, rows: Tensor, slots: Tensor) -> None:
-        taps = rows[:, ROW_TAPS:].view(torch.bfloat16)[:, : self.whole.tap_width]
+        taps = rows[:, ROW_TAPS:].view(torch.bfloat16)[:, : self.unsharded_sizes.tap_width]
         # The other columns leave the taps at an alignment that the fast matmul kernels do not accept.
         taps = taps.to(self._network.dtype).contiguous()
         self._network.write_context(self._kv_cache, taps, slots, rows[:, ROW_POSITION])
@@ -151,7 +154,7 @@ class BlockSteps:
     ) -> None:
         """Write one position's logits and confidences into the buffers.
 
-        `recent_tokens` holds the last tokens of each text and chain, where an unknown token matches nothing.
+        `state` is that of a recurrent Markov head. `recent_tokens` holds each request's last tokens, drafts included.
         """
         buffers = self.buffers
         _, records = self.buffers.records(shape.batch)
@@ -163,12 +166,12 @@ class BlockSteps:
         forced_tokens = buffers.forced_tokens[: shape.batch]
         if self.searched_tokens:
             lookup_tokens, match_lengths = _look_up_ngrams(records[:, TEXT:], recent_tokens)
-            logit_indices = self._tables.logit_indices[lookup_tokens.clamp(max=self.whole.vocab_size)]
+            logit_indices = self._tables.logit_indices[lookup_tokens.clamp(max=self.unsharded_sizes.vocab_size)]
             logits = self._add_bonuses(
                 logits, logit_indices, self._tables.bonuses[records[:, NEARLY_GREEDY], match_lengths]
             )
             # After a 3-gram match, a token outside the draft vocabulary is forced: drafted with probability 1.
-            has_no_logit = (logit_indices < 0) & (lookup_tokens < self.whole.vocab_size)
+            has_no_logit = (logit_indices < 0) & (lookup_tokens < self.unsharded_sizes.vocab_size)
             forced_tokens.copy_(lookup_tokens.where((match_lengths == MAX_NGRAM) & has_no_logit, -1))
         logits = buffers.logits[: shape.batch].copy_(self._gather_logits(logits, shape))
         if (head_logits := self._network.confidence_logits(hidden, previous_tokens)) is not None:
@@ -184,7 +187,7 @@ class BlockSteps:
             )
 
     def _add_bonuses(self, logits: Tensor, logit_indices: Tensor, bonuses: Tensor) -> Tensor:
-        """Add each request's bonus to its logit at `logit_indices`, if that lies in this shard."""
+        """Add each request's bonus to its logit at `logit_indices`, if this rank computes that logit."""
         clamped = logit_indices.clamp(0, logits.shape[1] - 1)
         in_shard_mask = clamped == logit_indices
         return logits.scatter_add(1, clamped[:, None], (bonuses * in_shard_mask)[:, None])

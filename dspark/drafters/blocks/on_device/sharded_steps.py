@@ -1,8 +1,8 @@
 """Runs a DSpark or DFlash drafter on several GPUs with tensor parallelism.
 
-Only rank 0, the *leader*, talks to the server and samples. It broadcasts each call of `BlockSteps` as a `_Plan`, and
-all ranks execute it. `block_steps.py` explains those calls. Each rank computes the logits of a range of the vocabulary.
-The sampled tokens and each rank's top logits travel from GPU to GPU.
+Only rank 0, the *leader*, talks to the verifier and samples. It broadcasts each call of `BlockSteps` as a `_Plan`, and
+all ranks execute it. Each rank computes the logits of a range of the vocabulary. The sampled tokens and each rank's top
+logits are exchanged between the GPUs, without a copy to the host.
 """
 
 from typing import Any, Literal
@@ -21,11 +21,11 @@ from dspark.sampling.target_shards import VocabularyShards
 
 
 class _Plan(Struct, array_like=True):
-    """A method's name and its integer arguments. For an upload, `words` holds the contents of the host buffer."""
+    """A call of a `BlockSteps` method. For an upload, `upload_bytes` holds the contents of the host buffer."""
 
     step: Literal["upload", "clear", "write", "first", "next"]
-    numbers: tuple[int, ...]
-    words: memoryview = memoryview(b"")
+    integer_arguments: tuple[int, ...]
+    upload_bytes: memoryview = memoryview(b"")
 
 
 class ShardedSteps(BlockSteps):
@@ -36,7 +36,7 @@ class ShardedSteps(BlockSteps):
     def __init__(self, group: RankGroup, *arguments: Any) -> None:
         super().__init__(*arguments)
         self._group = group
-        self._local_ids = VocabularyShards.even(self.whole.draft_vocab_size, group.size).of(group.rank)
+        self._local_ids = VocabularyShards.even(self.unsharded_sizes.draft_vocab_size, group.size).of(group.rank)
         group.start()
 
     def follow(self) -> None:
@@ -45,7 +45,7 @@ class ShardedSteps(BlockSteps):
             for plan in self._group.plans(Decoder(_Plan)):
                 if plan.step == "upload":
                     self.buffers.wait()  # this rank never downloads, so its last upload may still be running
-                    self.buffers.sent(*plan.numbers)[:] = np.frombuffer(plan.words, np.int64)
+                    self.buffers.sent(*plan.integer_arguments)[:] = np.frombuffer(plan.upload_bytes, np.int64)
                 self._run(plan)
 
     def upload(self, batch: int, rows: int) -> None:
@@ -68,18 +68,18 @@ class ShardedSteps(BlockSteps):
             self._run(plan)
 
     def _run(self, plan: _Plan) -> None:
-        if plan.step not in ("first", "next"):
-            getattr(super(), plan.step)(*plan.numbers)
-        elif plan.step == "first":
-            super().first(GpuRoundShape(*plan.numbers))
-        else:
-            shape = GpuRoundShape(*plan.numbers)
+        if plan.step == "first":
+            super().first(GpuRoundShape(*plan.integer_arguments))
+        elif plan.step == "next":
+            shape = GpuRoundShape(*plan.integer_arguments)
             buffers = self.buffers
             # Only the leader has sampled, so every rank takes its position and tokens.
             position_and_tokens = self._all_gather(torch.cat([buffers.position, buffers.previous]).float())[0]
             buffers.position.copy_(position_and_tokens[:1])
             buffers.previous.copy_(position_and_tokens[1:])
             super().next(shape)
+        else:
+            getattr(super(), plan.step)(*plan.integer_arguments)
 
     def _add_bonuses(self, logits: Tensor, logit_indices: Tensor, bonuses: Tensor) -> Tensor:
         return super()._add_bonuses(logits, logit_indices - self._local_ids.start, bonuses)
@@ -87,7 +87,7 @@ class ShardedSteps(BlockSteps):
     def _gather_logits(self, logits: Tensor, shape: GpuRoundShape) -> Tensor:
         """Merge every rank's top-k logits, which include the global top-k. All other logits become -inf."""
         rank_count = self._group.size
-        vocab_size = self.whole.draft_vocab_size
+        vocab_size = self.unsharded_sizes.draft_vocab_size
         top_k = max(shape.width, 2)  # a greedy request's confidence needs the second best logit
         if top_k >= vocab_size // rank_count:
             full_logits = logits.new_zeros(shape.batch, vocab_size)
@@ -101,7 +101,7 @@ class ShardedSteps(BlockSteps):
         return logits.new_full((shape.batch, vocab_size), -torch.inf).scatter_(1, ids.long(), values)
 
     def _all_gather(self, local: Tensor) -> Tensor:
-        """Stack a float32 tensor of every rank, with the all-reduce that the network uses too. Token ids stay exact."""
+        """Stack a float32 tensor from every rank, by an all-reduce over zeros. Token ids are exact in float32."""
         parts = local.new_zeros(self._group.size, *local.shape)
         parts[self._group.rank] = local
         return self._group.sum_tensor(parts)

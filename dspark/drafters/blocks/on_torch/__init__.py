@@ -1,1 +1,1 @@
-"""The block drafters' networks on torch's operators: the reference, and what runs on GPUs."""
+"""The DSpark and DFlash networks on torch, which are the reference implementation and run on GPUs."""

@@ -1,8 +1,7 @@
 """The base class of torch networks that compute all draft positions of a request (a block) in one forward pass.
 
-DSpark and DFlash are such networks. A *slot* is one request's part of their KV cache.
-
-Their context is the target's hidden states (taps). A block starts at the last committed token (the anchor).
+DSpark and DFlash are such networks. Their context is the target's hidden states (taps), and a block starts at the last
+committed token (the anchor). A *slot* is one request's part of the KV cache, which is called `memory` here.
 
 The abstract methods work on a whole batch. None reads a tensor on the host or has a data-dependent shape, so they can
 be captured in a CUDA graph. The remaining methods adapt them to `BlockNetwork`, for the sampler on a CPU.
@@ -22,7 +21,7 @@ from dspark.drafters.blocks.block_sizes import BlockSizes
 class TorchBlockNetwork[Memory](ABC):
     """A stateless block network, whose KV cache belongs to the caller. Slots, positions and tokens are int64.
 
-    A batch may be padded with requests and context rows of a slot that nobody uses, so that slot may come many times.
+    A batch may be padded with entries for an unused slot, so that slot may occur many times in it.
     """
 
     config: BlockSizes
@@ -35,11 +34,11 @@ class TorchBlockNetwork[Memory](ABC):
 
     @abstractmethod
     def clear(self, memory: Memory, slot: int) -> None:
-        """Zero the slot. A mask does not hide a NaN that an earlier request has left there."""
+        """Zero the slot, because an attention mask would not hide a NaN that an earlier request has left there."""
 
     @abstractmethod
     def write_context(self, memory: Memory, taps: Tensor, slots: Tensor, positions: Tensor) -> None:
-        """Write KV entries from taps [tokens, tap width]. A slot gets at most `config.tail`, in ascending order."""
+        """Write KV entries from taps [tokens, tap width]. Each slot's positions ascend, and fit its window."""
 
     @abstractmethod
     def blocks(self, memory: Memory, slots: Tensor, ends: Tensor, anchors: Tensor, span: int) -> Tensor:
@@ -74,22 +73,21 @@ class TorchBlockNetwork[Memory](ABC):
 
     @torch.inference_mode()
     def draft_logits(
-        self, block: tuple[Tensor, Tensor], previous: Sequence[int], best: int = 0, also: int = -1
+        self, block: tuple[Tensor, Tensor], previous: Sequence[int], top_k: int = 0, extra_draft_id: int = -1
     ) -> np.ndarray:
         """Return the logits [draft vocabulary] after `previous`, which is the anchor and the drafts so far.
 
-        `block` is one result of `HostContexts.blocks`. `best` and `also` let a sharded network return fewer logits, and
-        are ignored here.
+        `block` is one result of `HostContexts.blocks`. Only a sharded network uses `top_k` and `extra_draft_id`.
         """
         base, hidden = block
         last = len(previous) - 1
         tokens = torch.tensor(previous, device=self.device)
         state = None
-        # The state is recomputed from the anchor on, so that none has to be stored. These matmuls are tiny.
+        # A recurrent head's state is recomputed from the anchor on, instead of stored. These matmuls are tiny.
         for row in range(last):
             state = self.state_after(hidden[None, row], tokens[None, row], state)
         logits, _ = self.steer(base[None, last], hidden[None, last], tokens[None, last], state)
-        return logits[0].to("cpu", torch.float32, copy=True).numpy()  # a copy: the caller writes to it
+        return logits[0].to("cpu", torch.float32, copy=True).numpy()  # The caller writes to the copy.
 
     @torch.inference_mode()
     def confidence_logit(self, hidden: Tensor, previous: int) -> float | None:
@@ -112,8 +110,8 @@ class HostContexts:
         end = first + len(taps)
         if first == 0:
             network.clear(self._memory, slot)
-        taps = taps[-(network.config.tail or len(taps)) :]
-        if isinstance(taps, np.ndarray):  # a copy: torch wants memory that it might write to
+        taps = taps[-(network.config.tail or len(taps)) :]  # Only the sliding window, if any, is stored.
+        if isinstance(taps, np.ndarray):  # `astype` copies, because torch needs writable memory.
             taps = torch.from_numpy(taps.astype(np.int16)).view(torch.bfloat16)
         positions = torch.arange(end - len(taps), end, device=network.device)
         slots = torch.full_like(positions, slot)

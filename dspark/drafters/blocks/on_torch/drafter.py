@@ -13,12 +13,12 @@ logits, left to right, as the drafts are sampled. A confidence head predicts whe
       rnn    tanh(o) for W1[prev]; g, c, o = J [s ; W1[prev] ; h_j]   s starts at 0, and g blends it with tanh(c)
     conf.    c_j = sigmoid(w . [h_j ; W1[prev]])                      sees x_<j only
 
-DFlash has neither of these two heads. DFlash 2 keeps the best k of U_j, and adds to each of these candidates c the sum
-of P[prev] * (W h_j) * S[c]. `drafter_layers` has its convolutions, and Gemma 4's layer.
+DFlash has neither of these two heads. DFlash 2 instead has a *selector*, which keeps the top k of U_j, and adds the sum
+of P[prev] * (W h_j) * S[c] to each candidate c. P and S are its predecessor and successor codebooks.
 
-Source: the DSpark paper (arXiv 2607.05147) and its published Qwen3 checkpoints. The same code trains (weights are
-parameters, plain products) and serves (weights in the machine's fastest layout): the caller passes the `linear`
-factory and the attention. Draft ids index lm_head and W2; the checkpoint's `d2t` turns them into target ids.
+Source: the DSpark paper (arXiv 2607.05147) and its published Qwen3 checkpoints. Training and serving share this code,
+and differ in the `linear` factory and the attention that the caller passes. lm_head and W2 are indexed by the ids of
+the drafter's reduced vocabulary, which the checkpoint's `d2t` maps to the target's ids.
 """
 
 from collections.abc import Callable, Mapping
@@ -82,7 +82,7 @@ class DrafterNetwork(TorchBlockNetwork[ContextMemory]):
         self._confidence_weight = weights.get("confidence_head.proj.weight")
         self._confidence_bias = weights.get("confidence_head.proj.bias")
         mixer = MARKOV_MIXERS.get(config.markov_head)
-        self._mixer = [weights[f"{mixer}.{part}"] for part in ("weight", "bias") if mixer]
+        self._markov_gate = [weights[f"{mixer}.{part}"] for part in ("weight", "bias") if mixer]
         length = (max_positions or config.max_context) + config.block_rows
         self._rope = RopeTable(
             config.head_dim, config.rope_theta, length, self.embed.device, self.embed.dtype, config.rope_scaling
@@ -155,13 +155,11 @@ class DrafterNetwork(TorchBlockNetwork[ContextMemory]):
         if self.config.markov_head == "vanilla":
             return previous_embeddings, None
         if self.config.markov_head == "gated":
-            return previous_embeddings * F.linear(
-                torch.cat([hidden, previous_embeddings], dim=-1), *self._mixer
-            ).sigmoid(), None
+            gate = F.linear(torch.cat([hidden, previous_embeddings], dim=-1), *self._markov_gate)
+            return previous_embeddings * gate.sigmoid(), None
         state = torch.zeros_like(previous_embeddings) if state is None else state
-        gate, candidate, output = F.linear(torch.cat([state, previous_embeddings, hidden], dim=-1), *self._mixer).chunk(
-            3, dim=-1
-        )
+        rnn_inputs = torch.cat([state, previous_embeddings, hidden], dim=-1)
+        gate, candidate, output = F.linear(rnn_inputs, *self._markov_gate).chunk(3, dim=-1)
         return output.tanh(), torch.lerp(candidate.tanh(), state, gate.sigmoid())
 
     def base_logits(self, hidden: Tensor) -> Tensor:
@@ -191,7 +189,7 @@ def _strip_prefix(prefix: str, weights: Mapping[str, Tensor]) -> dict[str, Tenso
 
 
 class DrafterCheckpoint:
-    """A `StoredDrafter` as tensors of torch."""
+    """A drafter's checkpoint, loaded as torch tensors."""
 
     def __init__(self, directory: Path) -> None:
         stored = StoredDrafter(directory)

@@ -50,8 +50,8 @@ class ContextMemory:
         cache_indices = {self.length: positions}
         if ring_capacities := set(self.capacities) - {self.length}:
             last_positions = positions.new_zeros(self.slots).scatter_reduce_(0, slots, positions, "amax")[slots]
-            # Two writes to one index have no defined order. So a position that this batch also overwrites in
-            # the ring is diverted to the block's area, which is overwritten anyway.
+            # Two writes to one index have no defined order. So if a later position of this batch has the same ring
+            # index, the earlier one is diverted to the block's area, which is overwritten anyway.
             cache_indices |= {
                 capacity: torch.where(positions > last_positions - capacity, positions % capacity, capacity)
                 for capacity in ring_capacities
@@ -70,17 +70,18 @@ class SlotAttention:
         # Gathering the batch's slots triples their memory traffic. Once the batch has a third of all slots, it is
         # cheaper to attend to every slot in place.
         self._in_place = 3 * len(slots) >= memory.slots
-        self._plans: dict[tuple[int, bool, int], tuple[Tensor, Tensor | SplitAttentionMetadata]] = {}
+        self._masks_by_layer_type: dict[tuple[int, bool, int], tuple[Tensor, Tensor | SplitAttentionMetadata]] = {}
 
     def __call__(self, layer: int, q: Tensor, k: Tensor, v: Tensor) -> Tensor:
         memory = self._memory
         slots = self._slots
         requests, block_rows, kv_heads, head_dim = k.shape
         c = memory.config
-        plan_key = memory.capacities[layer], layer in c.causal, c.windows[layer] if c.window_slides else 0
-        if plan_key not in self._plans:
-            self._plans[plan_key] = self._plan(*plan_key, q)
-        cache_indices, mask = self._plans[plan_key]
+        sliding_window = c.windows[layer] if c.window_slides else 0
+        layer_type = memory.capacities[layer], layer in c.causal, sliding_window
+        if layer_type not in self._masks_by_layer_type:
+            self._masks_by_layer_type[layer_type] = self._build_mask(*layer_type, q)
+        cache_indices, mask = self._masks_by_layer_type[layer_type]
         memory.keys[layer][slots[:, None], :, cache_indices] = k
         memory.values[layer][slots[:, None], :, cache_indices] = v
         scale = 1.0 if c.gemma else None
@@ -97,34 +98,29 @@ class SlotAttention:
             attended = attend(rows, keys[slots], values[slots])
         return torch.unflatten(attended, 2, (-1, block_rows)).permute(0, 3, 1, 2, 4).flatten(2)
 
-    def _plan(
+    def _build_mask(
         self, capacity: int, causal: bool, window: int, q: Tensor
     ) -> tuple[Tensor, Tensor | SplitAttentionMetadata]:
-        """Return the cache indices of the block, and either the key ranges for `SplitKeys` or an additive mask.
+        """Return the cache indices of the block, and either the key ranges for `SplitKeys` (FlashDecoding) or a mask.
 
         `window` is a sliding window that is measured from each query, or 0. It hides keys in the middle of the ring
         buffer, which only a mask can do.
         """
         c = self._memory.config
         block_rows = q.shape[1]
-        row_indices, key_indices = (
-            torch.arange(size, device=q.device) for size in (block_rows, min(self._span, capacity) + block_rows)
-        )
+        row_indices = torch.arange(block_rows, device=q.device)
+        key_indices = torch.arange(min(self._span, capacity) + block_rows, device=q.device)
         anchor_indices = self._ends.clamp(max=capacity)[:, None]
         if not (window or self._memory.split_keys.unused_because):
-            last_key_indices = anchor_indices + (
-                row_indices if causal else torch.full_like(row_indices, block_rows - 1)
-            )
-            return anchor_indices + row_indices, SplitAttentionMetadata.even(
-                self._slots, last_key_indices, len(key_indices)
-            )
+            last_visible_rows = row_indices if causal else torch.full_like(row_indices, block_rows - 1)
+            key_ranges = SplitAttentionMetadata.even(self._slots, anchor_indices + last_visible_rows, len(key_indices))
+            return anchor_indices + row_indices, key_ranges
         offsets = (key_indices - anchor_indices)[:, None]  # each key's offset from the anchor: [requests, 1, keys]
         is_masked = offsets > (row_indices[:, None] if causal else block_rows - 1)
         if window:
             ring_offsets = -1 - (self._ends[:, None, None] - 1 - key_indices) % capacity
-            is_masked = is_masked | (
-                (torch.where(offsets < 0, ring_offsets, offsets) - row_indices[:, None]).abs() >= window
-            )
+            distances = (torch.where(offsets < 0, ring_offsets, offsets) - row_indices[:, None]).abs()
+            is_masked = is_masked | (distances >= window)
         mask = q.new_zeros(is_masked.shape).masked_fill_(is_masked, -torch.inf)[:, None]
         if causal or window:
             mask = mask.repeat(1, 1, c.heads // c.kv_heads, 1)

@@ -47,7 +47,7 @@ def test_a_crash_keeps_the_secret_and_what_was_written_in_the_background(tmp_pat
     first._write = lambda: (write(), written.set())
     memory.add(7, np.array(ANSWERS[7], np.int32))
     assert written.wait(60)
-    first._lock.close()
+    first._lock_file.close()
     assert restarted(tmp_path)[1] == {7: ANSWERS[7]}
 
 

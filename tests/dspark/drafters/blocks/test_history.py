@@ -140,7 +140,7 @@ def test_a_clear_lead_raises_the_confidence_of_a_greedy_draft_only(chain) -> Non
 
 
 def test_runs_are_sought_in_the_same_last_tokens_whenever_they_were_indexed(monkeypatch) -> None:
-    monkeypatch.setattr("dspark.drafters.blocks.history.INDEXED", 6)
+    monkeypatch.setattr("dspark.drafters.blocks.history.MAX_INDEXED_TOKENS", 6)
     early, late = history(1, 2, 3, 4), history(1, 2, 3, 4)
     assert early.continuation([1, 2]) == (3, 2)
     for told in (early, late):

@@ -16,7 +16,7 @@ from dspark.drafters.blocks.drafter_config import ConvolutionConfig, DrafterConf
 from dspark.drafters.blocks.dspark_checkpoint import CheckpointSpec
 from dspark.drafters.blocks.on_torch.drafter import DrafterNetwork
 from dspark.drafters.blocks.packed_drafter import PackedDrafter
-from dspark.drafters.blocks.packed_selector import best_tokens
+from dspark.drafters.blocks.packed_selector import top_token_ids
 from dspark.models.engines.engine import ModelEngineOptions
 from dspark.models.families import from_hf
 from dspark.models.files.stored_tensor import StoredTensor
@@ -79,7 +79,7 @@ def test_a_markov_head_of_any_rank_has_the_bits_of_the_general_product(instructi
     for threads in (1, 2, 3):
         head._threads = threads
         found = head.logits(base, threads)
-        assert np.array_equal(found, base + head._panels.product(head._work.weight, head._row.array[None])[0])
+        assert np.array_equal(found, base + head._panels.product(head._matmul_args.weight, head._row.array[None])[0])
 
 
 def test_the_short_product_of_a_markov_head_does_not_drop_output_scales() -> None:
@@ -87,7 +87,7 @@ def test_the_short_product_of_a_markov_head_does_not_drop_output_scales() -> Non
     base = np.zeros(CONFIG.draft_vocab_size, np.float32)
     unscaled = head.logits(base, 1).copy()
     scales = np.full(step_library.padded(len(base)) // step_library.BLOCK, 2, np.float32)
-    head._work.weight.output_scales = scales.ctypes.data
+    head._matmul_args.weight.output_scales = scales.ctypes.data
     assert np.array_equal(head.logits(base, 1), 2 * unscaled)
 
 
@@ -125,7 +125,7 @@ def test_prompts_wait_as_far_as_there_is_room(drafter: PackedDrafter, monkeypatc
     alone = drafter.new_contexts(1, 48)
     alone.extend(0, 0, ROWS[2:22])
     wanted = alone.blocks([(0, 20, 3)], [4])[0][0].copy()
-    monkeypatch.setattr("dspark.drafters.blocks.packed_drafter.WAITING_PROMPT_ROWS", room)
+    monkeypatch.setattr("dspark.drafters.blocks.packed_drafter.BUFFERED_PROMPT_ROWS", room)
     monkeypatch.setattr(drafter, "extend", Mock(wraps=drafter.extend))
     contexts = drafter.new_contexts(3, 48)
     for slot in range(3):
@@ -252,10 +252,10 @@ def test_dflash2_has_the_same_bits_with_every_instruction_set():
 
 def test_candidates_are_the_best_tokens_and_of_equal_ones_the_first():
     logits = np.array([1, 3, 1, -np.inf, 1, 2, 1], np.float32)
-    assert sorted(best_tokens(logits, 4)) == [0, 1, 2, 5]
-    assert sorted(best_tokens(logits, 7)) == list(range(7))
+    assert sorted(top_token_ids(logits, 4)) == [0, 1, 2, 5]
+    assert sorted(top_token_ids(logits, 7)) == list(range(7))
     logits[6] = np.nan
-    assert [sorted(best_tokens(logits, count)) for count in (1, 3)] == [[6], [1, 5, 6]]
+    assert [sorted(top_token_ids(logits, count)) for count in (1, 3)] == [[6], [1, 5, 6]]
 
 
 def test_a_quantised_matrix_keeps_its_format():

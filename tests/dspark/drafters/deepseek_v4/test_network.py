@@ -103,17 +103,21 @@ MISTAKES = {
     "a window of 7": (network, "self._ring_indices >= ends[:, None]", "self._ring_indices == ends[:, None] % c.tail"),
     "no inverse rotation": (stage, "self(heads, -1)", "heads"),
     "the block one position late": (network, "ends[:, None] + self._rows", "ends[:, None] + self._rows + 1"),
-    "no second norm on q": (stage, "if c.design.norms_heads", "if False"),
+    "no second norm on q": (stage, "if c.design.normalises_queries", "if False"),
     "no sink": (stage, "self._sink.expand(", "(self._sink - torch.inf).expand("),
     "the bias in the routing weights": (stage, "affinity.gather(", "(affinity + self._bias).gather("),
     "the mixing transposed": (stage, "c.streams)).mT", "c.streams))"),
 }
 """The module, then pairs of its text and what replaces it."""
 MISTAKES_V41 = {
-    "a sublayer's own weights of the streams": (stage, "read_weights if c.design.reads_late else read", "read"),
+    "a sublayer's own weights of the streams": (
+        stage,
+        "read_weights if c.design.delays_read_weights else read",
+        "read",
+    ),
     "no weights from the stage before": (network, "stage(streams, read_weights,", "stage(streams, None,"),
     "the mean of the last streams": (network, "combine_streams(streams, read_weights)", "streams.mean(-2)"),
-    "a second norm on q": (stage, "if c.design.norms_heads", "if True"),
+    "a second norm on q": (stage, "if c.design.normalises_queries", "if True"),
     "rotated values that are not rounded": (
         small_steps,
         "flatten(-2), keys[..., c.rounded :]",

@@ -9,7 +9,7 @@ from dspark.app.doctor.drafted_rounds import GREEDY
 from dspark.drafters.kind import DraftChain
 from dspark.drafters.mtp import kind as mtp
 from dspark.drafters.mtp.round_cost import estimate_logit_cost
-from dspark.drafters.small_model.shortlist import LANGUAGE_TOKENS, RECENT, USUAL, Shortlists
+from dspark.drafters.small_model.shortlist import DEFAULT_LEADING_IDS, LANGUAGE_TOKENS, RECENT, Shortlists
 from dspark.models.config import MoeConfig
 from dspark.random_models import tiny_hybrid
 from tests.dspark.drafters.mtp.heads import load
@@ -18,8 +18,8 @@ VOCAB_SIZE = 248_320
 COST_AT_4B = 1.6e-6
 """What one id costs a round of Qwen3.5-4B."""
 COMMON = range(256, 1024)
-FREQUENT = range(1024, USUAL)
-RARE = range(USUAL, 95_000)
+FREQUENT = range(1024, DEFAULT_LEADING_IDS)
+RARE = range(DEFAULT_LEADING_IDS, 95_000)
 CHINESE_IDS = range(96_000, 148_000)
 EUROPEAN_IDS = range(150_000, 240_000)
 # The share of each range of ids in real texts, with Qwen3.5's tokenizer.
@@ -113,7 +113,7 @@ def test_a_prompt_counts_also_if_it_was_cached_and_not_for_another_request(with_
         drafter.add_tokens(slot, 0, text)
     (ids, logits), (english_ids, _) = first_outputs(0, 1)
     assert np.isin(range(40_000, 52_000), ids).all()
-    assert not np.isin(range(USUAL, 60_000), english_ids).any()
+    assert not np.isin(range(DEFAULT_LEADING_IDS, 60_000), english_ids).any()
 
     drafter.open(2, "scope")
     drafter.add_taps(2, 0, taps[:16, :0])

@@ -9,7 +9,7 @@ import torch
 from gguf import GGMLQuantizationType as Kind
 
 from dspark.drafters.blocks.stored_drafter import target_embedding, target_head
-from dspark.drafters.mtp.stored import head_of, needs_of, with_shared_matrices
+from dspark.drafters.mtp.stored import head_of, required_tensors_of, with_shared_matrices
 from dspark.drafters.on_llama_cpp import standalone
 from dspark.hub import hub_api
 from dspark.models.config import ModelConfigError
@@ -121,7 +121,7 @@ def test_a_damaged_lm_head_is_not_replaced_silently(original, target, tmp_path):
 
 def test_a_paired_machine_is_sent_the_scales(target):
     outline = open_outline(str(target))
-    needs = needs_of(head_of(outline), outline)
+    needs = required_tensors_of(head_of(outline), outline)
     sent = {name for name in outline.files.tensors() if name.startswith("lm_head") and needs.of_target(name)}
     assert sent == {"lm_head.weight", "lm_head.weight_scale", "lm_head.weight_scale_2"}
 

@@ -6,7 +6,7 @@ from unittest.mock import Mock
 import pytest
 
 from dspark.drafters.kind import DraftChain, DraftPolicy
-from dspark.drafters.small_model.contexts import LINE_STATES, ModelContexts
+from dspark.drafters.small_model.contexts import MAX_STATES_PER_LINE, ModelContexts
 from dspark.drafters.small_model.drafter import ModelDrafter
 from dspark_proto import Lane
 from tests.lab.sim.toy_states import StrictStates
@@ -74,7 +74,7 @@ def test_a_turn_computes_only_what_follows_the_last_message_that_stays(idle):
         assert turn(question + calls[: 24 * done]) == len(question) + 24 * (done - 1)
     assert turn(question + ASSISTANT + message(30)) == len(question)
     assert turn(system + message(10), slot=1) == len(system)
-    assert max(len(line.states) for line in drafting.contexts._lines) == LINE_STATES
+    assert max(len(line.states) for line in drafting.contexts._lines) == MAX_STATES_PER_LINE
 
 
 def test_another_scope_gets_no_state():

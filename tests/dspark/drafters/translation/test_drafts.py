@@ -190,7 +190,7 @@ def test_a_tree_prepares_the_same_drafts_as_single_guesses_in_fewer_passes(targe
 
 
 def test_a_long_prompt_is_translated_between_rounds(monkeypatch):
-    monkeypatch.setattr(translating, "TRANSLATED_AT_ONCE", 20)
+    monkeypatch.setattr(translating, "TRANSLATION_CHUNK_TOKENS", 20)
     rounds = Rounds()
     assert [draft.drawn for draft in rounds.drafts(70, 10)] == [0, 4]
     while rounds.drafter.catch_up():

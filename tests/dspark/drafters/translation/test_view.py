@@ -109,4 +109,4 @@ def test_a_round_translates_no_more_in_a_long_text_than_in_a_short_one(unit):
         longest = max(longest, len(view.tail([token])[0]))
         view.add(view.target_token_count, [token])
         view.translate(1)
-    assert 0 < longest <= views.LONGEST_WORD + 20
+    assert 0 < longest <= views.MAX_WORD_BYTES + 20
