@@ -26,7 +26,7 @@ MAX_HEALED_TOKENS = 3
 MAX_LOOK_AHEAD_PASSES = 6
 """The maximum number of extra passes for one target token."""
 MIN_LONGER_PROBABILITY = 0.35
-"""For a chain's last draft, look ahead only if a longer token is this likely, since no later draft reuses the pass."""
+"""A chain's last draft looks ahead only if a longer token is this likely, since no later draft reuses the pass."""
 MIN_FOLLOWED_PROBABILITY = 0.4
 """The probability below which a continuation is not worth another pass, if it ends its chain anyway.
 

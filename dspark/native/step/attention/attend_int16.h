@@ -66,7 +66,7 @@ static float softmax_weight_scale(const float *weights, int64_t block_count)
 }
 
 /* Decode the scales of the values at PANEL_COLUMNS positions from their dimensions 0 and 1. `pairs` points at those
- * positions in the head's first panel, where they are stored in pairs. */
+ * positions in the head's first panel, which pairs them. */
 INLINE void read_value_scales(const char *pairs, float *scales)
 {
     _Alignas(64) uint16_t first_quants[PANEL_COLUMNS], second_quants[PANEL_COLUMNS];

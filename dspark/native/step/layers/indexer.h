@@ -214,7 +214,7 @@ static void score_blocks(const thread_context *ctx)
         }
 }
 
-/* Scores are never negative, so their bit patterns have the same order. Masking the sign makes a NaN sort last. */
+/* Scores are never negative, so their bit patterns have the same order. Without its sign, a NaN ranks highest. */
 #define MAGNITUDE_MASK 0x7fffffff
 
 INLINE int32_t score_bits(const float *score)

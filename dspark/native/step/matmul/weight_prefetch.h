@@ -67,8 +67,7 @@ INLINE void prefetch_later_page(const int ROWS, const int LAYOUT, const char *bl
     (void)ROWS, (void)LAYOUT, (void)block, (void)line;
 }
 
-/* Issue the prefetches for one `group` of inputs in a block. Spreading them over the block is 1 % faster than
- * bursts. */
+/* Issue the prefetches for one `group` of inputs in a block. Spreading them out is 1 % faster than bursts. */
 INLINE void prefetch_for_group(const int ROWS, const int LAYOUT, const int INT8, const char *block, int group)
 {
     const int groups = BLOCK / group_size(INT8);

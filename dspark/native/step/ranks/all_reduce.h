@@ -133,8 +133,7 @@ static void quantize_partial_sum(const thread_context *ctx, int sum_index, int64
                  quantized_sum_at(ctx, ctx->pass->group->rank, sum_index, row));
 }
 
-/* Stage: quantise the embeddings, and zero the residual stream, to which their sum will be
- * added. */
+/* Stage: quantise the embeddings, and zero the residual stream, which will get their sum. */
 static void quantize_embeddings(const thread_context *ctx)
 {
     EACH_PASS_ROW(ctx, row) {

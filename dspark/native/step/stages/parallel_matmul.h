@@ -39,8 +39,7 @@ INLINE void prefetch_next_matmul(const thread_context *ctx, const matrix *next, 
 /* Return a view of `x` for multiplying the rows [row, end_row) with `weight`.
  *
  * Q4_K's kernel needs the activations' `super_block_scales`, which `x` lacks if several threads wrote parts of each
- * row. Each thread then computes a private copy, which is faster than another stage, and is valid until its next
- * call. */
+ * row. Each thread then computes a private copy, valid until its next call. That is faster than another stage. */
 static activations with_super_scales(const thread_context *ctx, const activations *x, const matrix *weight, int64_t row,
                                      int64_t end_row)
 {

@@ -28,8 +28,7 @@ static size_t alloc_thread_scratch(thread_context *ctx, void *base)
         ctx->gathered =
             alloc_activations_with_super_scales(&scratch, chunk_rows(ctx->net->hidden_size), ctx->net->hidden_size);
     /* `chunk_inputs` bounds the activations that any matmul reads at a time. The first term is a chunk of CHUNK_BYTES
-     * at three bytes per activation (see `chunk_rows`), and the second covers chunks and expert batches with more
-     * rows. */
+     * at three bytes per activation (see `chunk_rows`), and the second covers chunks or batches of more rows. */
     const int64_t max_rows = max_i64(chunk_rows(ctx->net->hidden_size), MAX_CHUNK_TILES * TILE_ROWS);
     const int64_t chunk_inputs = CHUNK_BYTES / 3 + max_rows * ctx->max_in_features;
     ctx->super_scales = ALLOC_ARRAY(&scratch, chunk_inputs / (TILE_ROWS * SUPER_BLOCK), super_block_scales);
