@@ -18,7 +18,7 @@ from torch import Tensor
 from dspark.drafters.blocks.drafter_config import DrafterConfig
 from dspark.drafters.blocks.phrases import Phrases
 from dspark.drafters.blocks.shapes import check_drafter, drafter_shapes
-from dspark.models.engines.packed.quantize import rows_in
+from dspark.models.engines.packed.quantize import convert_rows
 from dspark.models.files.stored_tensor import from_floats
 from dspark.models.files.weight_files import PHRASES
 from dspark.models.shapes import EMBED
@@ -68,4 +68,6 @@ def _to_stored_tensor(name: str, weight: Tensor, compact: bool) -> tuple[str, Te
     if not compact or weight.ndim != 2 or len(weight) == 1 or weight.shape[1] % BLOCK:
         return name, weight.to(torch.bfloat16)
     tensor_format = Kind.Q4_0 if name == EMBED else Kind.Q8_0
-    return f"{name}:{tensor_format.name}", torch.from_numpy(rows_in(from_floats(weight.float().numpy()), tensor_format))
+    return f"{name}:{tensor_format.name}", torch.from_numpy(
+        convert_rows(from_floats(weight.float().numpy()), tensor_format)
+    )

@@ -23,7 +23,7 @@ from dspark.drafters.blocks.gguf_config import DRAFT_IDS, PREFIX
 from dspark.drafters.blocks.gguf_drafter import gguf_name
 from dspark.hub.model_files import CONFIGS, ModelFiles
 from dspark.models.config import read_json
-from dspark.models.engines.packed.quantize import rows_in
+from dspark.models.engines.packed.quantize import convert_rows
 from dspark.models.files.stored_tensor import from_floats
 from dspark.native.step_library import BLOCK
 from dspark.process.files.shared_files import replacing
@@ -123,6 +123,6 @@ def _add_vocabulary(writer: gguf.GGUFWriter, config: DrafterConfig, target: Targ
 
 def _add_tensor(writer: gguf.GGUFWriter, name: str, weight: np.ndarray) -> None:
     if weight.ndim == 2 and len(weight) > 1 and weight.shape[1] % BLOCK == 0:
-        writer.add_tensor(name, rows_in(from_floats(weight), Kind.Q8_0), raw_dtype=Kind.Q8_0)
+        writer.add_tensor(name, convert_rows(from_floats(weight), Kind.Q8_0), raw_dtype=Kind.Q8_0)
     else:
         writer.add_tensor(name, weight)

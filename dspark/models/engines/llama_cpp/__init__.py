@@ -1,6 +1,6 @@
-"""llama.cpp as a `Target` and as a tokenizer. All calls into it are in `library`.
+"""The engine that runs a GGUF on llama.cpp. All calls into the C library are in the subpackage `library`.
 
-`engine` is the entry. It learns about a GGUF through `probe`, and loads a `target`. That target manages its KV cache
-with `slots`, `window_slots` or `recurrent_slots`, and batches its tokens with `passes`. `slot_images` says where
-images lie. `rpc` offloads layers to other machines.
+- `engine.py` is the entry point. It inspects the GGUF with `probe.py`, and loads it as the `Target` of `target.py`.
+- `slots.py`, `window_slots.py` and `recurrent_slots.py` manage the KV cache, and `passes.py` batches the tokens.
+- The subpackage `rpc` offloads layers to other machines.
 """

@@ -32,7 +32,7 @@ class LlamaEmbeddingModel(EmbeddingModel):
 
     def __init__(self, source: GgufSource, options: ModelEngineOptions, context_limit: int) -> None:
         super().__init__(source, options, context_limit)
-        self._setup = LlamaLoadSettings.of(options)
+        self._settings = LlamaLoadSettings.of(options)
         self._file = source.file.container
         self._file.check_llama_cpp_formats()
         pooling = gguf_purpose.read_pooling(self._file.optional, options.pooling)
@@ -52,12 +52,13 @@ class LlamaEmbeddingModel(EmbeddingModel):
 
     @property
     def pass_tokens(self) -> int:
-        return self._options.max_num_batched_tokens or self._setup.micro_batch_tokens
+        return self._options.max_num_batched_tokens or self._settings.micro_batch_tokens
 
     @property
     def ram_bytes(self) -> int:
-        has_vram = any(not gpu.shares_memory for gpu in self.gpus) and self._setup.gpu_layers < 0
-        return self._count_mask_bytes() if has_vram else self._count_device_bytes()
+        offloads_all_layers = self._settings.gpu_layers < 0
+        is_in_vram = offloads_all_layers and any(not gpu.shares_memory for gpu in self.gpus)
+        return self._count_attention_mask_bytes() if is_in_vram else self._count_device_bytes()
 
     @property
     def kernels(self) -> str:
@@ -73,7 +74,7 @@ class LlamaEmbeddingModel(EmbeddingModel):
         path = self.source.path
 
         def embed(inputs: Sequence[TokenSequence]) -> NDArray[np.float32]:
-            # llama.cpp reads the mapped file in every pass, and vectors of other weights would spoil an index for good.
+            # Fail if the mapped file has been overwritten, since wrong vectors would permanently spoil a search index.
             kept_files.check(path)
             vectors = context.embed([sequence.ids.tolist() for sequence in inputs])
             kept_files.check(path)
@@ -85,7 +86,7 @@ class LlamaEmbeddingModel(EmbeddingModel):
         """Load the weights, and create the llama.cpp context that computes the vectors."""
         refuse_holes(self.source, self._options)
         path = gguf_paths(self.source.path)[0]
-        setup = self._setup if self.gpus else replace(self._setup, gpu_layers=0)
+        setup = self._settings if self.gpus else replace(self._settings, gpu_layers=0)
         model = library.LlamaWeights(path, setup, self.gpus)
         try:
             return EmbeddingContext(
@@ -106,7 +107,7 @@ class LlamaEmbeddingModel(EmbeddingModel):
     def _micro_batch_tokens(self) -> int:
         """The most tokens that are computed at once. Pooling and bidirectional attention need a whole input."""
         can_split_input = self._is_causal and self.pooling == "last"
-        return self._setup.micro_batch_tokens if can_split_input else self._max_pass_tokens
+        return self._settings.micro_batch_tokens if can_split_input else self._max_pass_tokens
 
     def _choose_gpus(self) -> list[EngineDevice]:
         """Return the GPUs to use. Unless the user has asked for them, a model that does not fit runs on the CPU."""
@@ -123,16 +124,18 @@ class LlamaEmbeddingModel(EmbeddingModel):
         # Layers reuse each other's buffers, so only one layer's activations count. The outputs are added below.
         activations = self._micro_batch_tokens * (6 * hidden_size + 3 * feed_forward_size)
         activations += self._max_pass_tokens * hidden_size
-        if self._setup.flash_attention == "off":
+        if self._settings.flash_attention == "off":
             activations += self._micro_batch_tokens * self._max_pass_tokens * heads
         kv_values = 0
         if self._has_kv_cache:
             head_size = self._read_size("attention.key_length", hidden_size // heads)
             kv_width = 2 * self._read_size("attention.head_count_kv", heads) * head_size
             kv_values = self._max_pass_tokens * self._read_size("block_count") * kv_width
-        return self.weight_bytes + activations * _FP32_BYTES + kv_values * _FP16_BYTES + self._count_mask_bytes()
+        return (
+            self.weight_bytes + activations * _FP32_BYTES + kv_values * _FP16_BYTES + self._count_attention_mask_bytes()
+        )
 
-    def _count_mask_bytes(self) -> int:
+    def _count_attention_mask_bytes(self) -> int:
         return self._micro_batch_tokens * self._max_pass_tokens * (_FP32_BYTES + _FP16_BYTES)
 
     def _read_size(self, name: str, default: int | None = None) -> int:

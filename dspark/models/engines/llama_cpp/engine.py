@@ -3,9 +3,6 @@
 The constructor reads only the GGUF's header, and what `probe` has found out about it in a child process. So memory can
 be planned before the weights are downloaded or loaded.
 
-Before anything is loaded, the host's part of the KV cache, and of a local draft model's, is compared with the free
-memory beside the weights. The weights count for at most half of the free memory, since larger ones can be paged out.
-
 A *tap* is a hidden state that a drafter reads. A *snapshot* is llama.cpp's copy of a recurrent state after one token,
 with which a rejected draft is rolled back. A *slot* is one request's part of the KV cache.
 """
@@ -50,11 +47,11 @@ MTP_ARCHITECTURES = frozenset(
 )
 """The architectures for whose MTP head llama.cpp has a graph."""
 _FINAL_NORM_TAP_ARCHITECTURES = MTP_ARCHITECTURES | {"gemma4", "nemotron_h"}
-"""The architectures that give the tap `FINAL_NORM`, an MTP head's input. A few of them take it before that norm."""
+"""The architectures that expose the tap `FINAL_NORM`, an MTP head's input. A few expose it before the final norm."""
 _LAST_LAYER_TAP_ARCHITECTURES = frozenset(
     {"deepseek4", "mimo2", "minimax-m3", "mistral-large4", "nemotron_h", "nemotron_h_moe"}
 )
-"""The architectures that also give their last layer's output, which their DSpark and DFlash drafters read."""
+"""The architectures that also expose their last layer's output, which their DSpark and DFlash drafters read."""
 MIN_SNAPSHOTS = 3
 MAX_SNAPSHOTS = 16
 SNAPSHOT_BUDGET_BYTES = 256 << 20
@@ -62,14 +59,14 @@ SNAPSHOT_BUDGET_BYTES = 256 << 20
 MOE_SNAPSHOT_BUDGET_BYTES = 128 << 20
 """The same budget, if the VRAM could hold MoE experts instead. A drafter still gets a snapshot for each draft."""
 WINDOW_ROLLBACK = 32
-"""The positions by which a sliding window can be rolled back, which is the most drafts of a round.
+"""The number of positions by which a sliding window can be rolled back, which is the maximum of drafts in a round.
 
 A draft model needs twice as many, because it may draft the next round before the last is verified.
 """
 _FP32_BYTES = 4
 _MASK_BYTES = 2
 """The size of one entry of the attention mask, which is in fp16."""
-NEAR_TIES = (
+NEAR_TIES_NOTICE = (
     "llama.cpp's logits depend on the batch, so drafts and other requests can change greedy text where two tokens "
     "nearly tie; sampling stays exact for the logits that it computes"
 )
@@ -103,20 +100,22 @@ class LlamaCppEngine(ModelEngine):
         hadamard.check_key_names(file, allows_unknown=options.engine != AUTO)
         facts = probe.probe_model(self._paths[0], file_digest(self._paths), LlamaLoadSettings.of(options))
         architecture = file.required("general.architecture")
-        self._recurrent_slots = _choose_recurrent_slots(facts, architecture)
+        self._recurrent_slots_class = _choose_recurrent_slots(facts, architecture)
         self._facts = facts
+
         self.gpus = [*_remote_devices(options), *select_gpus(options)]
         is_moe = bool(file.optional(f"{architecture}.expert_count", 0))
         has_vram = any(gpu.backend != RPC and not gpu.shares_memory for gpu in self.gpus)
-        self._snapshots = _count_snapshots(facts, options, displaces_experts=is_moe and has_vram)
+        self._snapshot_count = _count_snapshots(facts, options, displaces_experts=is_moe and has_vram)
         self.kernels = "; ".join([library.version(), library.cpu_features(), *(gpu.description for gpu in self.gpus)])
         self.layout = f"keys {options.cache_type_k}, values {options.cache_type_v}, flash {options.flash_attn}"
+
         original_context = file.optional(f"{architecture}.rope.scaling.original_context_length", 0)
-        self._short_context = original_context if "rope_factors_long.weight" in file.tensors else 0
+        self._long_rope_original_context = original_context if "rope_factors_long.weight" in file.tensors else 0
         self._has_bidirectional_images = _has_bidirectional_images(file, architecture)
         # Gemma 3's images have a fixed size, which the default micro-batch holds.
-        has_scalable_spans = self._has_bidirectional_images and architecture != "gemma3"
-        if has_scalable_spans and options.image_span_tokens > MAX_WHOLE_SPAN_TOKENS and not options.ubatch_size:
+        has_variable_image_size = self._has_bidirectional_images and architecture != "gemma3"
+        if has_variable_image_size and options.image_span_tokens > MAX_WHOLE_SPAN_TOKENS and not options.ubatch_size:
             self.options = replace(options, ubatch_size=options.image_span_tokens)
         self._full_cache_description = self._describe_full_cache(gguf, sizes, architecture)
         self.description = self._describe_for_length(facts.max_context)
@@ -143,7 +142,7 @@ class LlamaCppEngine(ModelEngine):
     def tokenizer(source: TargetSource) -> ChatTokenizer:
         LlamaCppEngine.check_machine()
         gguf, paths = _require_gguf(source)
-        gguf.file.container.required("tokenizer.ggml.model")
+        gguf.file.container.required("tokenizer.ggml.model")  # this raises if the file has no tokenizer
         probe.check_vocabulary(paths[0], file_digest(paths))
         needs_nfc = bool(gguf.file.container.optional(NFC_KEY, False))
         tokenizer = LlamaCppTokenizer(library.LlamaVocabulary(paths[0]), needs_nfc=needs_nfc)
@@ -162,7 +161,7 @@ class LlamaCppEngine(ModelEngine):
 
     def footprint(self) -> Footprint:
         base_footprint = super().footprint()
-        # With a GPU, the drafter's footprint has them.
+        # With a GPU, the MTP head's weights count towards the drafter's footprint.
         mtp_head_bytes = offload.mtp_head_bytes(self) if self.gpus else 0
         ring_cell_bytes = self._facts.window_bytes if self.description.window else 0  # rings hold a micro-batch too
         return replace(
@@ -183,7 +182,7 @@ class LlamaCppEngine(ModelEngine):
     def _load(self, positions: int | None, share: RankShare | None) -> LlamaCppTarget:
         setup = replace(
             LlamaLoadSettings.of(self.options, step_library.threads()),
-            short_context=self._short_context,
+            short_context=self._long_rope_original_context,
             cpu_lm_head=self._cpu_lm_head,
             has_bidirectional_images=self._has_bidirectional_images,
         )
@@ -203,12 +202,12 @@ class LlamaCppEngine(ModelEngine):
         )
         model = library.LlamaWeights(self._paths[0], setup, gpus, in_huge_pages=in_huge_pages)
         if self.options.role == "verifier":
-            logger.info(NEAR_TIES)
+            logger.info(NEAR_TIES_NOTICE)
             if advice := _advise_on_cpu_kernels(placement if gpus else None):
                 logger.warning(advice)
         description = self._describe_for_length(positions or self._facts.max_context)
         return LlamaCppTarget(
-            model, replace(description, reuses_graph=reuses_graph), self._snapshots, self._recurrent_slots
+            model, replace(description, reuses_graph=reuses_graph), self._snapshot_count, self._recurrent_slots_class
         )
 
     def _check_moe_options(self) -> None:
@@ -224,7 +223,7 @@ class LlamaCppEngine(ModelEngine):
         facts = self._facts
         file = gguf.file.container
         template = file.optional("tokenizer.chat_template", "")
-        slot_bytes = (1 + self._snapshots) * facts.state_bytes
+        slot_bytes = (1 + self._snapshot_count) * facts.state_bytes
         # Every KV cache has a scratch sequence. A verifier also times passes in a second cache of one short slot.
         spare_sequences = 2 if self.options.role == "verifier" else 1
         saved_state_bytes = 0
@@ -234,7 +233,7 @@ class LlamaCppEngine(ModelEngine):
             window = facts.window if facts.moves_rows else file.required(f"{architecture}.attention.sliding_window")
             header_bytes = HEADER_BYTES * (window + sizes.layers)
             saved_state_bytes = facts.state_bytes + window * facts.position_bytes + header_bytes
-            rollback = self._snapshots or MAX_REPLAY_TOKENS
+            rollback = self._snapshot_count or MAX_REPLAY_TOKENS
         return ModelDescription(
             sizes.hidden_size,
             sizes.vocab_size,
@@ -256,12 +255,12 @@ class LlamaCppEngine(ModelEngine):
             tap_streams=("mean",) if architecture == "qwen4exp" else (),
             head_width=gguf.file.head_width(),
             rollback=rollback,
-            replays=facts.recurrent and not self._snapshots,
+            replays=facts.recurrent and not self._snapshot_count,
             copies_prefixes=True,
             saves_prefixes=facts.moves_rows,
             saves_states=facts.recurrent,
-            cuts_anywhere=True,  # see NEAR_TIES
-            verifies_separately=facts.recurrent and self._snapshots > 0,
+            cuts_anywhere=True,  # see NEAR_TIES_NOTICE
+            verifies_separately=facts.recurrent and self._snapshot_count > 0,
             shares_cells=True,
             takes_images=_takes_embeddings(facts, architecture),
             needs_whole_image_spans=facts.has_mrope or self._has_bidirectional_images,

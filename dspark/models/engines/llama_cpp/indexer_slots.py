@@ -1,12 +1,12 @@
-"""The KV cache slots of models that have both a recurrent state and an indexer for sparse attention.
+"""The llama.cpp KV cache of models with both a recurrent state and an indexer, which selects keys for sparse attention.
 
 The prefix cache shares and offloads ranges of positions. But llama.cpp copies only whole sequences of these caches, and
 aborts if it is asked for a range, so this module copies a whole sequence and trims the copy. Models with an indexer but
-no state, such as DeepSeek-V3.2, have no such limit, and use plain `LlamaKvSlots`.
+no state, such as DeepSeek-V3.2, have no such limit, and use `LlamaKvSlots`.
 
-A *slot* holds one request, as one llama.cpp *sequence*. A *cell* is the KV entry of one position. The *scratch*
-sequence is a spare for such copies. An *undeclared* sequence has an id of `n_seq_max` or above: it can share cells, but
-has no state and runs no pass.
+A *slot* holds one request, as one llama.cpp *sequence*. A *cell* is the KV entry of one position. Two sequences belong
+to no request. The *scratch* sequence holds a copy while it is trimmed. The *staging* sequence holds a long range that
+is being offloaded. Its id is `n_seq_max` or above (*undeclared*), so it can share cells, but has no recurrent state.
 """
 
 from collections.abc import Sequence
@@ -36,8 +36,8 @@ class _StagedRange(NamedTuple):
 class _RangeCutter:
     """Shares a range of positions by giving the `scratch` sequence the whole source, and dropping the rest.
 
-    That takes time in proportion to the source, and an offload asks for one block after the other. So a longer range
-    can be staged in an undeclared sequence, which takes no memory, and the blocks are then cut from that.
+    That takes time in proportion to the source's length, and an offload asks for one block after the other. So a range
+    of several blocks is first shared with the staging sequence, which takes no memory, and the blocks are cut from it.
     """
 
     def __init__(self, context: LlamaContext, scratch: int, empty_state: Bytes) -> None:
@@ -45,7 +45,6 @@ class _RangeCutter:
         self._scratch = scratch
         self._empty_state = empty_state
         self._staging = scratch + 1
-        """The id of the undeclared sequence that holds the staged range."""
         self._staged_range: _StagedRange | None = None
 
     def share(self, source: int, sequence: int, start: int, end: int) -> None:
@@ -61,16 +60,16 @@ class _RangeCutter:
             context.share(scratch, sequence)
             context.truncate(scratch)
 
-    def stage(self, slot: int, length: int, start: int, end: int) -> int:
-        """Return a short sequence with one block [start, end) of a slot of `length` positions. It may be the slot."""
-        if length <= STAGED_POSITIONS or self._staging >= MAX_SEQUENCES:
+    def stage(self, slot: int, slot_length: int, start: int, end: int) -> int:
+        """Return the sequence from which to cut the slot's block [start, end): the staging sequence, or the slot."""
+        if slot_length <= STAGED_POSITIONS or self._staging >= MAX_SEQUENCES:
             return slot
         staged = self._staged_range
         if staged is None or staged.slot != slot or not staged.start <= start <= end <= staged.end:
             self.unstage()
-            first = start - start % STAGED_POSITIONS
+            staged_start = start - start % STAGED_POSITIONS
             # After an image with M-RoPE, blocks no longer begin at multiples of their size.
-            staged = _StagedRange(slot, first, max(min(first + STAGED_POSITIONS, length), end))
+            staged = _StagedRange(slot, staged_start, max(min(staged_start + STAGED_POSITIONS, slot_length), end))
             self.share(slot, self._staging, staged.start, staged.end)
             self._staged_range = staged
         return self._staging
@@ -88,8 +87,8 @@ class _RangeCutter:
 class IndexerSlots(RecurrentSlots):
     """The slots of `INDEXER_ARCHITECTURES`, which can drop a range of positions but cannot share a range.
 
-    Invariant: nothing is staged during a pass, or while a slot receives KV entries. The staged cells may be needed or
-    outdated then. A pass would also pool the indexer's keys from the range's start on, in cells that a slot shares.
+    Invariant: nothing is staged during a pass, or while a slot receives KV entries. Staged cells might be stale by
+    then, or needed for new tokens. A pass would also re-pool the indexer's keys in them, although a slot shares them.
     """
 
     def __init__(self, context: LlamaContext, slots: int, length: int, rollback: int) -> None:

@@ -1,9 +1,7 @@
 """Chooses the build of llama.cpp for this machine, says how to install it, and inspects the installed build.
 
-Nothing here loads the library.
-
-llama.cpp is optional, and has a separate build for each kind of GPU. An *obstacle* is the reason why a feature cannot
-be used here, as text for an error message. `library.SWITCH` is the environment variable that disables llama.cpp.
+llama.cpp is optional, and has a separate build for each kind of GPU. Nothing here loads the library. Setting the
+environment variable `library.SWITCH` to 0 disables llama.cpp.
 """
 
 import importlib.util
@@ -44,11 +42,11 @@ class LlamaBuildBackend:
     """The program that compiles its kernels."""
     toolkit: str = ""
     """The product that includes the compiler, as messages name it."""
-    home: str = ""
+    compiler_folder: str = ""
     """The compiler's usual folder, which is searched if it is not on the PATH."""
 
     def find_compiler(self) -> str | None:
-        return shutil.which(self.compiler) or shutil.which(self.compiler, path=self.home)
+        return shutil.which(self.compiler) or shutil.which(self.compiler, path=self.compiler_folder)
 
     def can_build(self) -> bool:
         return not self.compiler or bool(self.find_compiler())
@@ -65,10 +63,10 @@ def detect_backend() -> LlamaBuildBackend:
     """Return the best back end for this machine. CUDA needs only NVIDIA's driver, but ROCm must be installed."""
     if platform.system() == "Darwin":
         return METAL if platform.machine() == "arm64" else CPU
-    if DXG.exists():
-        return CUDA if nvidia.has_driver() else next((backend for backend in (ROCM, CUDA) if backend.can_build()), CPU)
     if nvidia.has_driver():
         return CUDA
+    if DXG.exists():
+        return next((backend for backend in (ROCM, CUDA) if backend.can_build()), CPU)
     if platform.system() == "Windows":  # GPU drivers install `vulkaninfo` there
         return VULKAN if shutil.which("vulkaninfo") else CPU
     vendor_ids = set()

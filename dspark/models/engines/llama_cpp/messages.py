@@ -15,7 +15,7 @@ logger = logging.getLogger(__name__)
 
 _LEVELS = {3: logging.WARNING, 4: logging.ERROR}
 """Python's level for each `ggml_log_level`. INFO is hundreds of lines for each model, so it counts as DEBUG."""
-_GGML_LOG_LEVEL_CONT = 5
+_GGML_LOG_LEVEL_CONT = 5  # the text continues the previous call's, at the same level
 _HARMLESS_PHRASES = (
     "possible training context overflow",  # it mistakes the KV cache of all slots for one sequence's
     "using full-size SWA cache",  # windows are kept whole on purpose
@@ -92,15 +92,15 @@ def defer_interrupt() -> Iterator[threading.Event]:
     ctypes would drop the KeyboardInterrupt or SystemExit that their handlers raise inside a callback.
     """
     interrupted = threading.Event()
-    received_numbers: list[int] = []
+    received_signals: list[int] = []
 
     def defer(number: int, frame: object) -> None:
-        received_numbers.append(number)
+        received_signals.append(number)
         interrupted.set()
 
     is_main_thread = threading.current_thread() is threading.main_thread()
-    numbers: list[int] = [signal.SIGINT, *termination_signals()] if is_main_thread else []
-    handlers = {number: handler for number in numbers if callable(handler := signal.getsignal(number))}
+    signal_numbers: list[int] = [signal.SIGINT, *termination_signals()] if is_main_thread else []
+    handlers = {number: handler for number in signal_numbers if callable(handler := signal.getsignal(number))}
     for number in handlers:
         signal.signal(number, defer)
     try:
@@ -108,7 +108,7 @@ def defer_interrupt() -> Iterator[threading.Event]:
     finally:
         for number, handler in handlers.items():
             signal.signal(number, handler)
-        for number in received_numbers:
+        for number in received_signals:
             handlers[number](number, None)
 
 

@@ -1,4 +1,4 @@
-"""Plans llama.cpp's layer offload: how many bytes of a GGUF lie on the GPUs for each value of `--n-gpu-layers`.
+"""Plans llama.cpp's layer offload: how many bytes of a GGUF are on the GPUs for each value of `--n-gpu-layers`.
 
 The memory planner chooses a value from these figures, without loading the model. The module also decides when a GPU
 makes llama.cpp the preferred engine. The devices of llama.cpp's RPC servers count as GPUs, even if they offer RAM.
@@ -60,11 +60,11 @@ def score_bytes(engine: ModelEngine) -> int:
 def keeps_lm_head_local(engine: ModelEngine) -> bool:
     """Return whether the LM head stays on this machine's CPU, where llama.cpp would put it on an RPC server.
 
-    A remote LM head sends each token's logits over the network, about a hundred times the hidden state. That pays
-    only for a GPU on a link that carries them in less time than the CPU needs for the head.
+    A remote LM head sends each token's logits over the network, about a hundred times the hidden state. That is faster
+    only if the server has a GPU, and the transfer takes less time than this CPU needs for the LM head.
     """
-    shares = LlamaLoadSettings.of(engine.options).tensor_split or [1] * len(engine.gpus)
-    used_devices = [gpu for gpu, share in zip(engine.gpus, shares, strict=False) if share]
+    proportions = LlamaLoadSettings.of(engine.options).tensor_split or [1] * len(engine.gpus)
+    used_devices = [gpu for gpu, proportion in zip(engine.gpus, proportions, strict=False) if proportion]
     if not used_devices or used_devices[-1].backend != RPC:
         return False
     device = used_devices[-1]
@@ -140,7 +140,7 @@ def lazy_bytes(engine: ModelEngine) -> int:
 
 
 def _choose_moe_micro_batch(engine: ModelEngine) -> int:
-    """Return the `moe_micro_batch_tokens` of a MoE model. llama.cpp uploads no experts to an RPC server."""
+    """Return the micro-batch for experts on the host, or 0 for no change. No experts are uploaded to an RPC server."""
     options = engine.options
     if options.ubatch_size or all(gpu.backend == RPC for gpu in engine.gpus):
         return 0

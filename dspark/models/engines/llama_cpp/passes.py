@@ -1,15 +1,15 @@
 """Splits one `Target.forward` into as many llama.cpp passes as the context's limits require, and joins the results.
 
-An index counts the caller's tokens over all segments. Logits and taps are returned by those indices, in whatever order
-the passes have run. Replayed tokens, which only rebuild a recurrent state, have no index and give no results.
-Each image span gets passes of its own.
+A token's *index* is its place among the tokens of all segments. Logits and taps are returned by index, in whatever
+order the passes have run. *Replayed* tokens only rebuild a recurrent state, so they have no index and give no results.
 
-A *slot* is one request's part of the KV cache, and a *segment* is its new tokens. *Taps* are the hidden states of some
-layers, which drafters read. An *image span* is a run of tokens whose inputs are an image's embeddings.
+A *slot* is one request's part of the KV cache, and a *segment* is its new tokens. *Taps* are the hidden states that
+drafters read. An *image span* is a run of tokens whose inputs are an image's embeddings. It gets passes of its own.
 """
 
 from bisect import bisect_left
 from collections.abc import Iterator, Sequence
+from itertools import chain
 from typing import NamedTuple
 
 import numpy as np
@@ -76,7 +76,7 @@ class LlamaPasses:
 
     def result(self) -> ForwardResult:
         """Return the logits in the order in which they were requested, and the taps of all tokens."""
-        parts = self._logits or [self._context.logits(0)]
+        parts = self._logits or [self._context.logits(outputs=0)]
         logits = parts[0] if len(parts) == 1 else np.concatenate(parts)
         if self._computed_indices != self._logit_indices:
             row_of = {index: row for row, index in enumerate(self._computed_indices)}
@@ -94,7 +94,7 @@ class LlamaPasses:
         batch = list[SlotChunk]()
         token_count = 0
         output_count = 0
-        for chunk in (part for unsplit_chunk in chunks for part in self._split(unsplit_chunk)):
+        for chunk in chain.from_iterable(map(self._split, chunks)):
             chunk_output_count = len(self._logit_indices_in(chunk))
             if (
                 token_count + len(chunk.tokens) > self._context.max_tokens
@@ -116,12 +116,12 @@ class LlamaPasses:
         The chunk stays whole if it can, because the snapshots of a recurrent state cover only the last pass.
         """
         context = self._context
-        count = len(chunk.tokens)
-        step = context.max_tokens
+        token_count = len(chunk.tokens)
+        max_part_tokens = context.max_tokens
         if len(self._logit_indices_in(chunk)) > context.max_outputs:
-            step = min(step, context.max_outputs)
-        for begin in range(0, count, step):
-            yield chunk if count <= step else chunk.part(begin, begin + step)
+            max_part_tokens = min(max_part_tokens, context.max_outputs)
+        for begin in range(0, token_count, max_part_tokens):
+            yield chunk if token_count <= max_part_tokens else chunk.part(begin, begin + max_part_tokens)
 
     def _logit_indices_in(self, chunk: SlotChunk) -> list[int]:
         indices = self._sorted_logit_indices
@@ -130,7 +130,7 @@ class LlamaPasses:
 
     def _run_batch(self, batch: list[SlotChunk], image: ImageInput | None = None) -> None:
         if self._logits:
-            self._logits[-1] = self._logits[-1].copy()  # this pass may write over them
+            self._logits[-1] = self._logits[-1].copy()  # the last pass's logits are a view, which this pass overwrites
         spans = []
         computed_before = len(self._computed_indices)
         for chunk in batch:

@@ -1,9 +1,8 @@
 """Asks llama.cpp about a GGUF in a child process, and caches the answers on disk.
 
 Drafters need *taps*, the hidden states of a target's layers. The library has no call that says whether an architecture
-gives taps. It aborts if the architecture does not, as it does on many damaged files, so the server's process cannot
-try. Except in `try_head`, the child reads no weights, so it can also check a model of the hub when only the headers
-have been downloaded.
+gives taps. It aborts if the architecture does not, and also on many damaged files, so the server must not try it in
+its own process. Except in `try_head`, the child reads no weights, so it works as soon as the headers are downloaded.
 
 The child prints its answers as lines of JSON. The last line counts, even if the child aborts afterwards.
 
@@ -58,69 +57,74 @@ class LlamaModelFacts:
     has_snapshots: bool
     """Whether the recurrent state can be rolled back within the last pass."""
     moves_rows: bool
-    """Whether a sequence can share a part of another sequence's KV entries."""
+    """Whether a range of KV entries can be shared between sequences, and so be saved for the prefix cache."""
     ends: dict[str, int]
     """The ids of llama.cpp's end-of-generation tokens, by their spellings."""
     window_bytes: int
-    """The part of `position_bytes` that a `RingContext` keeps only for a window, or 0 if none can be used."""
+    """The sliding-window layers' part of `position_bytes`, or 0 if they cannot keep only their window."""
     tapped: int = 0
     """The number of leading layers that give taps."""
     has_mrope: bool = False
 
 
-def probe_model(path: Path, identity: str, setup: LlamaLoadSettings) -> LlamaModelFacts:
-    """Return the facts about a model. `identity` is a digest of all parts of its GGUF. Raises ModelConfigError."""
+def probe_model(path: Path, files_digest: str, setup: LlamaLoadSettings) -> LlamaModelFacts:
+    """Return the facts about a model. `files_digest` is a digest of all parts of its GGUF. Raises ModelConfigError."""
     question = ["model", setup.key_type, setup.value_type, setup.flash_attention]
-    return LlamaModelFacts(**_ask_cached(path, identity, question, set(LlamaModelFacts.__slots__)))
+    return LlamaModelFacts(**_ask_cached(path, files_digest, question, set(LlamaModelFacts.__slots__)))
 
 
-def check_vocabulary(path: Path, identity: str) -> None:
+def check_vocabulary(path: Path, files_digest: str) -> None:
     """Raise ModelConfigError unless the GGUF's tokenizer loads and accepts every byte that a text can contain."""
-    _ask_cached(path, identity, ["vocabulary"], {"tokens"})
+    _ask_cached(path, files_digest, ["vocabulary"], {"tokens"})
 
 
-def check_drafter(target: Path | None, drafter: Path, identity: str, *, is_head: bool) -> None:
+def check_drafter(target: Path | None, drafter: Path, files_digest: str, *, is_head: bool) -> None:
     """Raise ModelConfigError unless llama.cpp can load the drafter with this target and build its graph.
 
-    `identity` is a digest of both files. Without a `target`, the drafter must be an MTP head, which is loaded alone.
+    `files_digest` covers both files. Without a `target`, the drafter must be an MTP head, which is loaded alone.
     """
-    question = ["lone head"] if target is None else ["head" if is_head else "drafter", str(target)]
-    _ask_about_drafter(drafter, identity, question)
+    question = ["lone head"]
+    if target is not None:
+        question = ["head" if is_head else "drafter", str(target)]
+    _ask_about_drafter(drafter, files_digest, question)
 
 
-def try_head(path: Path, identity: str) -> None:
+def try_head(path: Path, files_digest: str) -> None:
     """Raise ModelConfigError unless llama.cpp survives a pass of this MTP head. The child maps the whole file."""
-    _ask_about_drafter(path, identity, ["pass of head"])
+    _ask_about_drafter(path, files_digest, ["pass of head"])
 
 
-def _ask_about_drafter(path: Path, identity: str, question: list[str]) -> None:
-    _ask_cached(path, identity, question, {"cells"}, failure="cannot draft")
+def _ask_about_drafter(path: Path, files_digest: str, question: list[str]) -> None:
+    _ask_cached(path, files_digest, question, {"cells"}, failure_phrase="cannot draft")
 
 
 def _ask_cached(
-    path: Path, identity: str, question: list[str], fields: set[str], failure: str = "cannot be served"
+    path: Path, files_digest: str, question: list[str], answer_keys: set[str], failure_phrase: str = "cannot be served"
 ) -> dict[str, Any]:
-    """Return the cached answer if it has exactly these `fields`, and otherwise ask a child process.
+    """Return the cached answer if it has exactly these `answer_keys`, and otherwise ask a child process.
 
-    `failure` follows the file's name in the error if the child gives no answer.
+    `question` is the child's command line after the path: a keyword of `_main`, and its arguments. `failure_phrase`
+    follows the file's name in the error if the child gives no answer.
     """
-    with path.open("rb") as file:  # the identity covers less than a header with a large vocabulary
+    with path.open("rb") as file:  # `files_digest` does not cover all of a header with a large vocabulary
         header_digest = hashlib.sha256(file.read(1 << 24)).hexdigest()
     release = library.PINNED + user_build.identify()
-    key = hashlib.sha256(json.dumps([_PROBE_VERSION, release, identity, header_digest, question]).encode()).hexdigest()
+    key = hashlib.sha256(
+        json.dumps([_PROBE_VERSION, release, files_digest, header_digest, question]).encode()
+    ).hexdigest()
     cache_file = user_folder("cache") / "llama.cpp" / key
     with suppress(OSError, ValueError):
         answer = json.loads(cache_file.read_bytes())
-        if isinstance(answer, dict) and answer.keys() == fields:
+        if isinstance(answer, dict) and answer.keys() == answer_keys:
             return answer
-    answer, is_repeatable = _ask_child(path, question, failure)
+    answer, is_repeatable = _ask_child(path, question, failure_phrase)
     if is_repeatable:
         with suppress(OSError):  # a full or read-only cache costs only the time to ask again
             put_bytes(cache_file, json.dumps(answer).encode())
     return answer
 
 
-def _ask_child(path: Path, question: list[str], failure: str) -> tuple[dict[str, Any], bool]:
+def _ask_child(path: Path, question: list[str], failure_phrase: str) -> tuple[dict[str, Any], bool]:
     """Run the child. Return its last answer, and whether another run would give the same."""
     command = [sys.executable, "-P", "-m", __name__, str(path), *question]
     try:
@@ -138,7 +142,7 @@ def _ask_child(path: Path, question: list[str], failure: str) -> tuple[dict[str,
     if crash:
         exceptions = [line.partition(":")[2].strip() for line in lines if line.strip().startswith("what()")]
         reason = f"llama.cpp has crashed ({'; '.join([crash, *exceptions])})"
-    raise ModelConfigError(f"{path} {failure}, {reason}: fetch or convert the file again")
+    raise ModelConfigError(f"{path} {failure_phrase}, {reason}: fetch or convert the file again")
 
 
 def _print_answer(answer: dict[str, Any]) -> None:

@@ -10,18 +10,12 @@ A *slot* holds one request, as one llama.cpp sequence. Rejected drafts must be r
 `RollbackTracker` says which positions must stay reachable in one of these ways. The lowest is the *rollback floor*. Any
 other position is refused, because it would take a replay of the whole sequence.
 
-A pass over several sequences moves states between llama.cpp's cells, even the states of sequences that are not in the
-batch, but leaves the snapshots where they are. A rollback would then load another sequence's state. A pass over one
-sequence moves nothing. So a slot that needs snapshots runs alone, and replaces them with a checkpoint before any pass
-over several sequences.
+A pass over several sequences moves their states within llama.cpp's memory, even those of sequences that are not in the
+batch, but leaves the snapshots where they are. A rollback would then load another sequence's state. So a slot that
+needs snapshots runs alone, and replaces them with a checkpoint before any pass over several sequences.
 
-An image's tokens run in a separate pass, so a rollback across an image takes a checkpoint, and replays its embeddings.
-A model may also replay the tokens of one round beyond what `cached_tokens` reports.
-
-Memory: a slot holds its current state, a checkpoint in host memory, and any snapshots, one for each draft of a round.
-`engine._count_snapshots` limits their number. The KV cache also holds the states of one extra sequence for transferring
-prefixes, and the server's target has a second extra sequence for timing its passes. A state that the prefix cache saves
-has no snapshots.
+An image's tokens run in a separate pass, so a rollback across an image needs a checkpoint, and replays the embeddings.
+A model may also replay the tokens of one round beyond what the API reports as `cached_tokens`.
 """
 
 from collections.abc import Sequence
@@ -47,7 +41,7 @@ class RecurrentCheckpoint(NamedTuple):
 
 
 @dataclass(slots=True)
-class _Sequence:
+class _SlotContents:
     """What is known about the contents of one slot."""
 
     tokens: list[int] = field(default_factory=list)
@@ -64,13 +58,13 @@ class RecurrentSlots(LlamaKvSlots):
     `slots` is the number of slots, and `length` the most positions in each.
     """
 
-    _trailing_arrays = 1  # the tokens
+    _trailing_array_count = 1  # the tokens
 
     def __init__(self, context: LlamaContext, slots: int, length: int, rollback: int) -> None:
         super().__init__(context, slots, length)
         self._tracker = RollbackTracker(slots, rollback)
         self._rollback = rollback
-        self._sequences = [_Sequence() for _ in range(slots)]
+        self._sequences = [_SlotContents() for _ in range(slots)]
         self._empty_state = context.save(0, state_only=True)
 
     def forward(self, segments: Sequence[Segment], passes: LlamaPasses) -> None:
@@ -78,19 +72,20 @@ class RecurrentSlots(LlamaKvSlots):
 
         The tokens before that floor get a pass of their own only if a checkpoint has to be taken after them.
         """
+        # First roll each slot back, and plan its passes.
         chunks_before_checkpoints = []
         slots_to_checkpoint = []
         chunks_after_checkpoints = []
         chunks_with_snapshots = []
         first_index = 0
         advances = self._tracker.plan(segments)
-        for segment, (_, promised_floor) in zip(segments, advances, strict=True):
+        for segment, (_, tracker_floor) in zip(segments, advances, strict=True):
             slot = segment.slot
             start = segment.start
             sequence = self._sequences[slot]
             self._tracker.reset(slot)  # a failed pass must leave the slot without a state
             # This pass overwrites the snapshots, so it is the last opportunity to reach the floor with them.
-            wanted_position = start if sequence.snapshot_floor is None else min(start, promised_floor)
+            wanted_position = start if sequence.snapshot_floor is None else min(start, tracker_floor)
             state_position = self._roll_back(slot, wanted_position)
             sequence.tokens[start:] = segment.tokens
             sequence.snapshot_floor = None
@@ -98,9 +93,9 @@ class RecurrentSlots(LlamaKvSlots):
                 sequence.checkpoint = None
 
             images = self._images[slot].updated(segment.images, start)
-            # A checkpoint may lie up to one rollback before the floor.
-            self._images[slot] = images.without_embeddings_before(promised_floor - self._rollback)
-            rollback_floor = images.next_boundary(promised_floor)
+            # Keep the embeddings for a replay, whose checkpoint may be up to `rollback` positions before the floor.
+            self._images[slot] = images.without_embeddings_before(tracker_floor - self._rollback)
+            rollback_floor = images.next_boundary(tracker_floor)
             tokens = sequence.tokens[state_position:]
             whole_chunk = SlotChunk(slot, state_position, tokens, first_index, start - state_position, images)
             end = len(sequence.tokens)
@@ -108,11 +103,8 @@ class RecurrentSlots(LlamaKvSlots):
             if last_pass_start > state_position:
                 chunks_before_checkpoints.append(whole_chunk.part(0, last_pass_start - state_position))
             last_chunk = whole_chunk.part(last_pass_start - state_position, end - state_position)
-            if (
-                self.context.snapshots
-                and last_pass_start < rollback_floor < end
-                and not images.overlapping(last_pass_start, end)
-            ):
+            may_roll_back = last_pass_start < rollback_floor < end
+            if self.context.snapshots and may_roll_back and not images.overlapping(last_pass_start, end):
                 chunks_with_snapshots.append((last_chunk, rollback_floor))
             else:
                 chunks_after_checkpoints.append(last_chunk)
@@ -121,6 +113,7 @@ class RecurrentSlots(LlamaKvSlots):
                     slots_to_checkpoint.append(slot)
             first_index += len(segment.tokens)
 
+        # Then run the passes. Chunks with snapshots come last and alone, so that no pass invalidates their snapshots.
         self._run(passes, chunks_before_checkpoints)
         for slot in slots_to_checkpoint:
             self._sequences[slot].checkpoint = self._take_checkpoint(slot)
@@ -157,7 +150,7 @@ class RecurrentSlots(LlamaKvSlots):
         """Copy the state after `position` tokens to host memory."""
         self._tracker.state_position(slot, position)
         if position < self._lengths[slot]:
-            self._replace_snapshots(slot)  # they work only once, and earlier positions must stay reachable
+            self._replace_snapshots(slot)  # snapshots work only once, and earlier positions must stay reachable
         checkpoint = self._sequences[slot].checkpoint
         if checkpoint is None or checkpoint.position != position:
             self._seek(slot, position)
@@ -180,7 +173,7 @@ class RecurrentSlots(LlamaKvSlots):
         if start:  # llama.cpp refuses to truncate a sequence that has a state
             self.context.restore(self._empty_state, slot, state_only=True)
         self._truncate(slot, start)
-        self._sequences[slot] = _Sequence(self._sequences[slot].tokens[:start], has_state=False)
+        self._sequences[slot] = _SlotContents(self._sequences[slot].tokens[:start], has_state=False)
 
     def _last_pass_start(self, state_position: int, start: int, rollback_floor: int, end: int) -> int:
         """Return the position at which the last pass of the segment [start, end) begins."""
@@ -259,7 +252,7 @@ class RecurrentSlots(LlamaKvSlots):
         for chunk in chunks:  # a failed pass must leave these slots without a state
             self._sequences[chunk.slot].has_state = False
             self._sequences[chunk.slot].snapshot_floor = None
-            self._shared.cut(chunk.slot, chunk.start)
+            self._shared_cells.cut(chunk.slot, chunk.start)
         passes.run(chunks)
         for chunk in chunks:
             self._lengths[chunk.slot] += len(chunk.tokens)

@@ -64,15 +64,15 @@ class LlamaLoadSettings:
     @classmethod
     def of(cls, options: ModelEngineOptions, threads: int = 1) -> LlamaLoadSettings:
         """Build the settings for `options`. `threads` is the default for `options.threads`. Raises ModelConfigError."""
-        types = {"--cache-type-k": options.cache_type_k, "--cache-type-v": options.cache_type_v}
-        for option, name in types.items():
+        type_by_option = {"--cache-type-k": options.cache_type_k, "--cache-type-v": options.cache_type_v}
+        for option, name in type_by_option.items():
             if name not in CACHE_TYPES:
                 raise ModelConfigError(f"{option} {name}: give one of {', '.join(CACHE_TYPES)}")
         if options.flash_attn not in FLASH_ATTENTION:
             raise ModelConfigError(f"--flash-attn {options.flash_attn}: give one of {', '.join(FLASH_ATTENTION)}")
         default_type = "q8_0" if options.kv_cache_dtype == "int8" else "f16"
-        key_type, value_type = (default_type if name == "f16" else name for name in types.values())
-        if options.flash_attn == "off" and "q" in value_type:
+        key_type, value_type = (default_type if name == "f16" else name for name in type_by_option.values())
+        if options.flash_attn == "off" and "q" in value_type:  # the quantised types
             raise ModelConfigError(
                 f"--flash-attn off does not go with a cache of values in {value_type}: leave one out"
             )
@@ -106,9 +106,11 @@ class LlamaLoadSettings:
 
 def _parse_tensor_split(text: str) -> tuple[float, ...]:
     try:
-        shares = tuple(map(float, re.split("[,/]+", text))) if text else ()
+        proportions = tuple(map(float, re.split("[,/]+", text))) if text else ()
     except ValueError:
-        shares = (math.nan,)
-    if shares and not (len(shares) <= MAX_DEVICES and min(shares) >= 0 and 0 < sum(shares) < math.inf):
+        proportions = (math.nan,)  # this fails the check below
+    if proportions and not (
+        len(proportions) <= MAX_DEVICES and min(proportions) >= 0 and 0 < sum(proportions) < math.inf
+    ):
         raise ModelConfigError(option="--tensor-split", value=text, remedy="give a share for each GPU, such as 3,1")
-    return shares
+    return proportions

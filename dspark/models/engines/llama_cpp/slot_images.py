@@ -1,4 +1,4 @@
-"""The images in one request's KV cache (its *slot*), which translate dspark's positions into llama.cpp's.
+"""Tracks the images in one request's KV cache (its *slot*), to translate dspark's positions into llama.cpp's.
 
 An *image span* is a run of tokens whose inputs are an image's embeddings. dspark counts each of them as one position.
 With M-RoPE, llama.cpp gives all tokens of a span one position, and the text after it continues at that position plus
@@ -6,7 +6,7 @@ the grid's longer side. llama.cpp removes and shares KV entries by position, so 
 positions therefore holds a span if it holds the span's last token. Without M-RoPE, a span with causal attention may be
 cut anywhere, as in SmolVLM.
 
-The places of the spans are saved with a cached prefix, so that its positions can be translated after a restore.
+The spans' positions and sizes are saved with a cached prefix, so that translation still works after a restore.
 
 Two limits follow from llama.cpp:
 
@@ -46,8 +46,9 @@ class SlotImages:
 
     def next_boundary(self, position: int) -> int:
         """Return `position`, or the end of its span if llama.cpp cannot cut the sequence there."""
-        uncut_spans = self.spans if self.has_mrope else ()
-        return next((span.end for span in uncut_spans if span.start < position < span.end), position)
+        if not self.has_mrope:
+            return position
+        return next((span.end for span in self.spans if span.start < position < span.end), position)
 
     def split(self, start: int, end: int) -> Iterator[tuple[int, int, ImageSpan | None]]:
         """Cut [start, end) into ranges of text and of one span each. Yield each range with its span, if it has one."""
@@ -63,7 +64,7 @@ class SlotImages:
         """Return what llama.cpp takes for the tokens [start, end) of a span. Raises ValueError without embeddings."""
         if span.embeddings is None:
             raise ValueError(f"the image at position {span.start} has no embeddings")
-        positions = np.zeros((end - start, 4), np.int32)
+        positions = np.zeros((end - start, 4), np.int32)  # llama.cpp has four axes, of which M-RoPE uses three
         if self.has_mrope:
             positions[:, :3] = rotary_positions(self.spans, start, end)
         else:
@@ -71,7 +72,7 @@ class SlotImages:
         return ImageInput(span.embeddings[start - span.start : end - span.start], positions)
 
     def updated(self, spans: Sequence[ImageSpan], start: int) -> SlotImages:
-        """Return the images for a segment from `start` on. Earlier spans keep their embeddings, for a replay."""
+        """Return a copy with these `spans`. A span that ends by `start` keeps its old embeddings, for a replay."""
         if not (spans or self.spans):
             return self
         earlier_spans_by_start = {

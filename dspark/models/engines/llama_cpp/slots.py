@@ -23,7 +23,7 @@ from dspark.models.segments import Segment
 MAX_TIMING_LENGTH = 16
 """The slot length up to which a KV cache gets no scratch sequence.
 
-Slots this short only time passes, and have no prefix to save. A scratch sequence would cost more recurrent states.
+Such a cache only serves to time forward passes, and saves no prefixes. A scratch sequence would waste memory in it.
 """
 
 
@@ -46,24 +46,24 @@ class LlamaKvSlots:
     saved in parts that are no longer than the window.
     """
 
-    _trailing_arrays = 0
+    _trailing_array_count = 0
     """The number of arrays that a subclass appends to what `_save_parts` returns."""
 
     def __init__(self, context: LlamaContext, slots: int, length: int, window: int = 0) -> None:
         self.context = context
         self.slots = slots
         self.length = length
-        self._scratch = slots
+        self._scratch = slots  # the id of the scratch sequence
         self.part_length = min(window or TRANSFER_BLOCK, TRANSFER_BLOCK)
         self._checksums = Checksums(context.uses_long_rope)
         self._lengths = [0] * slots  # the number of valid positions in each slot
-        self._shared = SharedCells()
+        self._shared_cells = SharedCells()
         self._images = [SlotImages(has_mrope=context.has_mrope)] * slots
 
     def check_capacity(self, segments: Sequence[Segment]) -> None:
         """Raise MemoryError if the segments would overfill the KV pool. A shared cell counts once."""
         kept_lengths = dict(enumerate(self._lengths)) | {segment.slot: segment.start for segment in segments}
-        needed_cells = self._shared.count(kept_lengths) + sum(len(segment.tokens) for segment in segments)
+        needed_cells = self._shared_cells.count(kept_lengths) + sum(len(segment.tokens) for segment in segments)
         if needed_cells > self.context.cells:
             raise MemoryError(
                 f"llama.cpp's KV cache is full: it holds {self.context.cells} positions, not {needed_cells}"
@@ -101,7 +101,7 @@ class LlamaKvSlots:
             self._prepare_overwrite(slot, start)
             images = self._images[slot] = self._images[source].without_embeddings_before(self.length)
             self._share(source, slot, images.translate(start), images.translate(end))
-            self._shared.share(source, slot, end, start)
+            self._shared_cells.share(source, slot, end, start)
             self._lengths[slot] = end
 
     def save(self, slot: int, end: int, start: int = 0) -> Saved:
@@ -117,7 +117,7 @@ class LlamaKvSlots:
         saved.check_saved_range(saved_start, saved_end, start, end)
         self._prepare_overwrite(slot, start)
         part_count = len(range(saved_start, saved_end, self.part_length))
-        image_arrays = arrays[1 + part_count : len(arrays) - self._trailing_arrays]
+        image_arrays = arrays[1 + part_count : len(arrays) - self._trailing_array_count]
         self._images[slot] = self._images[slot].deserialized(image_arrays)
         self._restore_parts(arrays[1:], slot, start, end)
 
@@ -162,7 +162,7 @@ class LlamaKvSlots:
     def _truncate(self, slot: int, length: int) -> None:
         if length < self._lengths[slot] or not length:
             self._drop_cells(slot, length)
-        self._shared.cut(slot, length)
+        self._shared_cells.cut(slot, length)
         self._lengths[slot] = length
 
     def _drop_cells(self, slot: int, length: int) -> bool:

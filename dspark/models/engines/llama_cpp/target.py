@@ -34,7 +34,7 @@ class LlamaCppTarget:
     """A target that llama.cpp computes. The protocols in `dspark.models.segments` describe its methods.
 
     It is not thread-safe, and its results are valid until the next pass. `snapshots` goes to `library.LlamaContext`.
-    `recurrent_slots` is the class of the KV cache if the model has a recurrent state.
+    `recurrent_slots_class` is the class of the KV cache if the model has a recurrent state.
     """
 
     def __init__(
@@ -42,12 +42,12 @@ class LlamaCppTarget:
         model: library.LlamaWeights,
         description: ModelDescription,
         snapshots: int = 0,
-        recurrent_slots: type[RecurrentSlots] = RecurrentSlots,
+        recurrent_slots_class: type[RecurrentSlots] = RecurrentSlots,
     ) -> None:
         self.description = description
         self.model = model
         self._snapshots = snapshots
-        self._recurrent_slots = recurrent_slots
+        self._recurrent_slots_class = recurrent_slots_class
 
     def new_cache(self, slots: int, length: int, pool: int | None = None) -> LlamaKvSlots:
         """Create a KV cache, which allocates all its memory at once. Raises ModelConfigError.
@@ -67,7 +67,7 @@ class LlamaCppTarget:
             cells = length
         has_scratch = description.saves_prefixes and length > MAX_TIMING_LENGTH
         max_tokens = max(MIN_BATCH_TOKENS, min(cells, max(MAX_BATCH_TOKENS, model.setup.micro_batch_tokens)))
-        # Each context would allocate an expert cache of its own, and the plan has VRAM for one.
+        # The memory plan has VRAM for one expert cache, so the short KV cache that only times passes gets none.
         moe_cache_bytes = model.setup.moe_cache_bytes if length > MAX_TIMING_LENGTH else 0
         try:
             if cells > MAX_CELLS:
@@ -98,9 +98,10 @@ class LlamaCppTarget:
                 f"llama.cpp cannot make a KV cache for {slots} requests of {length:,} tokens ({error}): "
                 "give fewer --slots, or a smaller --max-context"
             ) from None
-        if description.rollback is None:
-            return (SeparateSlots if model.needs_separate_sequences else LlamaKvSlots)(context, slots, length, window)
-        return self._recurrent_slots(context, slots, length, description.rollback)
+        if description.rollback is not None:
+            return self._recurrent_slots_class(context, slots, length, description.rollback)
+        slots_class = SeparateSlots if model.needs_separate_sequences else LlamaKvSlots
+        return slots_class(context, slots, length, window)
 
     def copy_kv(self, cache: LlamaKvSlots, source: int, slot: int, count: int, start: int = 0) -> None:
         cache.copy(source, slot, count, start)
@@ -139,7 +140,7 @@ class LlamaCppTarget:
         description = self.description
         token_count = sum(len(segment.tokens) for segment in segments)
         logit_indices = range(token_count) if logit_rows is None else logit_rows
-        if description.tap_streams:  # the library's only tap of a layer is the mean
+        if description.tap_streams:  # of several residual streams, llama.cpp gives only the mean
             tap_layers = list(map(layer_of_tap, tap_layers))
         if missing := [layer for layer in tap_layers if layer not in description.tap_layers]:
             raise ValueError(f"llama.cpp gives no taps of layers {missing} of this architecture")

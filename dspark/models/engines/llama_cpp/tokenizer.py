@@ -3,8 +3,6 @@
 Markers are the special tokens that structure a chat. This module finds them, and llama.cpp tokenizes only the text
 between them. Left to itself, llama.cpp would also recognise user-defined markers inside a user's message.
 
-A run of more than 2,048 characters without a word boundary is tokenised in parts.
-
 A text is *covered* if `ControlText` has escaped the markers that a user wrote in it. `uncover` undoes that.
 """
 
@@ -54,17 +52,19 @@ class LlamaCppTokenizer(ChatTokenizer):
         self.named_tokens = {name: vocabulary.spelling(token) for name, token in vocabulary.named_ids.items()}
         named_eos_ids = [vocabulary.named_ids["eos_token"]] if "eos_token" in vocabulary.named_ids else []
         self.eos_ids = tuple(dict.fromkeys([*named_eos_ids, *(token for token, _ in vocabulary.end_tokens())]))
+
         user_defined_texts = self._spellings(TokenAttribute.USER_DEFINED)
         template = template or vocabulary.template
         self.template_source = template
         self.has_chat_template = bool(template)
         markers = find_markers(user_defined_texts.values(), template, self.named_tokens.values())
-        visible_markers = {token: text for token, text in user_defined_texts.items() if text in markers}
+        user_defined_markers = {token: text for token, text in user_defined_texts.items() if text in markers}
         self._control = ControlText(self.special_texts.values(), markers)
         self._template = ChatTemplate(template, self.named_tokens, self._control.uncover) if template else None
-        self._marker_ids = {text: token for token, text in (self.special_texts | visible_markers).items() if text}
+        self._marker_ids = {text: token for token, text in (self.special_texts | user_defined_markers).items() if text}
         self._any_marker = re.compile(f"({any_of(self._marker_ids)})")
-        self._visible_marker = re.compile(f"(?={any_of(visible_markers.values())})")
+        self._user_defined_marker = re.compile(f"(?={any_of(user_defined_markers.values())})")
+
         self._dummy_prefixes: dict[str, list[int]] = {}
         if self._adds_space(vocabulary.tokenize("a")):
             self._dummy_prefixes = {prefix: vocabulary.tokenize(prefix) for prefix in _DUMMY_PREFIXES}
@@ -86,11 +86,11 @@ class LlamaCppTokenizer(ChatTokenizer):
         """Return None, because llama.cpp does not tell how it splits a text."""
 
     def _encode_covered(self, text: str) -> list[int]:
-        parts = self._any_marker.split(text)
+        parts = self._any_marker.split(text)  # plain texts and markers alternate
         ids = list[int]()
         marker_ids = [self._marker_ids[marker] for marker in parts[1::2]]
         for index, plain_text in enumerate(parts[::2]):
-            next_marker = marker_ids[index : index + 1]
+            next_marker = marker_ids[index : index + 1]  # this is empty after the last text
             if index and self._attributes[marker_ids[index - 1]] & TokenAttribute.RSTRIP:
                 plain_text = plain_text.lstrip(_WHITESPACE)
             if next_marker and self._attributes[next_marker[0]] & TokenAttribute.LSTRIP:
@@ -108,9 +108,9 @@ class LlamaCppTokenizer(ChatTokenizer):
 
         With `is_start`, the vocabulary may add its leading space.
         """
-        if self._needs_nfc:  # llama.cpp ignores that key in a BPE vocabulary
+        if self._needs_nfc:  # llama.cpp does not normalise for a BPE vocabulary, even if the GGUF asks for it
             text = normalizers.NFC().normalize_str(text)
-        cuts = {match.start() + 1 for match in self._visible_marker.finditer(text)}
+        cuts = {match.start() + 1 for match in self._user_defined_marker.finditer(text)}
         if len(text) > MAX_RUN_CHARS:
             for start, end in pairwise([0, *(boundary.end() for boundary in _WORD_BOUNDARY.finditer(text)), len(text)]):
                 cuts.update(range(start + MAX_RUN_CHARS, end, MAX_RUN_CHARS))

@@ -27,7 +27,7 @@ from dspark.models.segments import Segment
 class RingContext(LlamaContext):
     """A context that pins the cells which a rollback needs.
 
-    Its sequences are the slots, then their twins, and then the scratch sequence.
+    Its sequence ids are the slots, then their twins, and then the scratch sequence through which KV entries are copied.
     """
 
     def __init__(
@@ -45,18 +45,18 @@ class RingContext(LlamaContext):
         self._description = description
         self._rollback = description.rollback or 0
         micro_batch_tokens = model.setup.micro_batch_tokens
-        # llama.cpp allocates one micro-batch of cells beside the windows. An image that cannot be cut may need all of
-        # them. So llama.cpp is given a larger micro-batch, which also covers the other slots' cells for rollback.
+        # Beyond the windows, llama.cpp allocates one micro-batch of spare cells. An image that cannot be split may need
+        # all of them, so the micro-batch is then enlarged by the cells that the other slots pin for rollback.
         needs_whole_batch = model.setup.with_images and model.setup.has_bidirectional_images
         spare_cells = micro_batch_tokens + ((slots - 1) * self._rollback if needs_whole_batch else 0)
-        # So many tokens must fit one pass when all other slots are full, including their cells for rollback.
+        # A pass of `min_batch_tokens` must fit even when all other slots are full and pin their cells for rollback.
         min_batch_tokens = max(micro_batch_tokens // 2, self._rollback)
         missing_cells = max((slots - 1) * self._rollback + min_batch_tokens - spare_cells, 0)
         # llama.cpp allocates one window for each declared sequence, so declaring more of them adds cells.
-        windows = slots + math.ceil(missing_cells / description.window)
+        window_count = slots + math.ceil(missing_cells / description.window)
         super().__init__(
             model,
-            windows,
+            window_count,
             cells,
             max_tokens=min(max_tokens, spare_cells),
             max_outputs=max_outputs,
@@ -65,7 +65,7 @@ class RingContext(LlamaContext):
             n_ubatch=spare_cells,
         )
         self.tracker = RollbackTracker(slots, self._rollback, description.window)
-        self._ring_cells = windows * description.window + spare_cells
+        self._ring_cells = window_count * description.window + spare_cells
         self._max_batch_tokens = self.max_tokens
         self._pinned_end = [0] * slots
         """The position before which each slot's twin holds all cells that the slot still needs."""
@@ -73,7 +73,7 @@ class RingContext(LlamaContext):
     def limit_batch(self, lengths: Sequence[int]) -> None:
         """Limit a pass to the cells that slots of these lengths leave free.
 
-        The tokens of a long chunk include those that it may roll back, so their cells are not counted twice.
+        A long chunk's own rollback cells are among its tokens, so they are added back instead of being counted twice.
         """
         used_cells = sum(min(length, self._description.ring_positions) for length in lengths)
         self.max_tokens = min(self._max_batch_tokens, self._ring_cells - used_cells + self._rollback)

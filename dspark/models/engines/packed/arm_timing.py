@@ -1,7 +1,7 @@
 """The timed choice between ARM's two sets of matmul kernels, which compute the same bits.
 
-i8mm's SMMLA does twice the work of an SDOT. Some cores run both at the same rate, while others run SMMLA at half of it,
-and then lose by its reordering. That differs even between one vendor's generations, so it is measured, not looked up.
+i8mm's SMMLA instruction does twice the work of dotprod's SDOT. Some cores issue both at the same rate. Others issue
+SMMLA at half the rate, and its extra shuffles then make it slower. This varies even within a vendor, so it is measured.
 """
 
 import time

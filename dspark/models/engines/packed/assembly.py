@@ -13,7 +13,7 @@ import numpy as np
 
 from dspark.models.config import DecoderConfig, IndexerConfig, NgramConfig
 from dspark.models.engines.packed.rotations import PackedRopeTables
-from dspark.models.engines.packed.weights import Panels, in_pairs
+from dspark.models.engines.packed.weights import Panels, interleave_rope_pairs
 from dspark.models.files.stored_tensor import StoredTensor, as_floats
 from dspark.models.shapes import LAYER_EMBEDDING
 from dspark.native.step_library import DecoderLayer, DeltaSizes, Matrix, Network, SparseSizes, StreamMixer, padded
@@ -45,7 +45,7 @@ _EXPERT_VECTORS = {
     "shared_gate": "mlp.shared_gate",
 }
 """The vectors of an MoE layer."""
-JOIN = "model.join.weight"
+_MTP_PROJECTION = "model.join.weight"
 """The input projection of an MTP head, which joins a token's embedding with the target's hidden state."""
 
 
@@ -65,44 +65,45 @@ class CheckpointTensorNames:
 class NetworkBuilder:
     """The builder of a network, which also owns the memory that the network points to.
 
-    `narrow` names the matrices whose input activations may have 8 bits instead of 16. A name is a field of the C
-    structure, or "head", "mixer", "ngrams" or "indexer".
+    `int8_matrices` names the matrices whose input activations may have 8 bits instead of 16. A name is a field of the C
+    structure, or "head", "mixer", "ngrams" or "indexer". `stored` holds the checkpoint's tensors.
     """
 
     def __init__(
-        self, config: DecoderConfig, stored: Mapping[str, StoredTensor], panels: Panels, narrow: frozenset[str]
+        self, config: DecoderConfig, stored: Mapping[str, StoredTensor], panels: Panels, int8_matrices: frozenset[str]
     ) -> None:
         self._config = config
         self._stored = stored
         self._panels = panels
-        self._narrow = narrow
-        self._kept: list[object] = []
+        self._int8_matrices = int8_matrices
+        self._keep_alive: list[object] = []
         self.rotations = PackedRopeTables()
 
     def forget_file(self) -> None:
         self._stored = {}
 
-    def network(self, names: CheckpointTensorNames, positions: int, rings: bool = False) -> Network:
+    def build(self, names: CheckpointTensorNames, positions: int, rings: bool = False) -> Network:
         """Build the network. Its vocabulary size is the number of rows of the LM head.
 
         `positions` is the maximum context length. With `rings`, sliding-window layers keep their KV in ring buffers.
         """
         config = self._config
         layers = (DecoderLayer * config.layers)()
-        self._kept.append(layers)
+        self._keep_alive.append(layers)
         network = Network(layers=layers, layer_count=config.layers, max_positions=positions)
-        angles = window_angles = self.rotations.add(
+        rope = window_rope = self.rotations.add(
             config.rotated_numbers, config.rope_theta, config.rope_scaling, positions
         )
         if config.window_rope_theta and config.windows:
             head_dim = config.window_heads[1] if config.window_heads else config.head_dim
-            window_angles = self.rotations.add(head_dim, config.window_rope_theta, None, positions)
-        # KV heads and key elements so far: first of the full-length layers, then of the layers with ring buffers.
-        kv_totals = [(0, 0), (0, 0)]
+            window_rope = self.rotations.add(head_dim, config.window_rope_theta, None, positions)
+        # The sums so far, which are the next layer's offsets in the KV cache. Ring buffers are counted separately.
+        kv_heads_by_in_ring = [0, 0]
+        kv_elements_by_in_ring = [0, 0]
         for index, layer in enumerate(layers):
             self._fill_layer(layer, index, f"{names.layers}{index}.")
             if index not in config.unrotated_layers:
-                layer.cosine, layer.sine, layer.rotary_dim = window_angles if layer.window else angles
+                layer.cosine, layer.sine, layer.rotary_dim = window_rope if layer.window else rope
             layer.bidirectional_images = config.image_attention == "all_layers" or (
                 config.image_attention == "window_layers" and layer.window > 0
             )
@@ -111,12 +112,13 @@ class NetworkBuilder:
                 layer.kv_head_offset = layers[kv_source_layer].kv_head_offset
                 layer.kv_element_offset = layers[kv_source_layer].kv_element_offset
             else:
-                heads, elements = kv_totals[layer.in_ring]
-                layer.kv_head_offset = heads
-                layer.kv_element_offset = elements
-                kv_totals[layer.in_ring] = heads + layer.kv_heads, elements + layer.kv_heads * layer.head_dim
-        (network.full_kv_heads, network.full_kv_elements), (network.ring_kv_heads, network.ring_kv_elements) = kv_totals
-        self._fill_ends(network, names)
+                layer.kv_head_offset = kv_heads_by_in_ring[layer.in_ring]
+                layer.kv_element_offset = kv_elements_by_in_ring[layer.in_ring]
+                kv_heads_by_in_ring[layer.in_ring] += layer.kv_heads
+                kv_elements_by_in_ring[layer.in_ring] += layer.kv_heads * layer.head_dim
+        network.full_kv_heads, network.ring_kv_heads = kv_heads_by_in_ring
+        network.full_kv_elements, network.ring_kv_elements = kv_elements_by_in_ring
+        self._fill_embedding_and_head(network, names)
         for field in ("heads", "gelu", "embedding_scale", "residual_scale", "logit_scale", "logit_cap"):
             setattr(network, field, getattr(config, field))
         network.hidden_size = config.hidden_size
@@ -147,31 +149,31 @@ class NetworkBuilder:
         tensor = self._stored[name]
         value = as_floats(tensor).reshape(-1)
         if head_dim and not tensor.paired:
-            value = in_pairs(value, head_dim, self._config.rotary_dim)
+            value = interleave_rope_pairs(value, head_dim, self._config.rotary_dim)
         return self._store_fp32_copy(value)
 
     def _store_fp32_copy(self, values: np.ndarray) -> int:
         """Keep an fp32 copy alive, and return its address. It is padded with zeros to whole panels."""
         padded_copy = np.zeros(padded(values.size), np.float32)
         padded_copy[: values.size] = values.reshape(-1)
-        self._kept.append(padded_copy)
+        self._keep_alive.append(padded_copy)
         return int(padded_copy.ctypes.data)
 
-    def _fill_ends(self, network: Network, names: CheckpointTensorNames) -> None:
-        """Fill the fields outside the layers, such as the embedding, the final norm and the LM head."""
+    def _fill_embedding_and_head(self, network: Network, names: CheckpointTensorNames) -> None:
+        """Fill the fields that belong to no layer."""
         if connections := self._config.hyper_connections:
             network.stream_count = connections.streams
         if names.head not in self._stored:  # of several pipeline stages, only the last has these tensors
             return
         if connections:
-            network.last_mixer = self._mixer("model.head_mixer")
+            network.last_mixer = self._build_mixer("model.head_mixer")
         else:
             network.norm = self.vector(names.norm)
-        network.lm_head = self._pack(names.head, narrow="head" in self._narrow)
+        network.lm_head = self._pack(names.head, narrow="head" in self._int8_matrices)
         network.vocab_size = network.lm_head.out_features
         network.embedding = network.lm_head if names.head == names.embedding else self._pack(names.embedding)
-        if JOIN in self._stored:
-            network.mtp_projection = self._panels.matrix(JOIN)
+        if _MTP_PROJECTION in self._stored:
+            network.mtp_projection = self._panels.matrix(_MTP_PROJECTION)
             network.mtp_embedding_norm = self.vector("model.join_embedding_norm.weight")
             network.mtp_hidden_norm = self.vector("model.join_hidden_norm.weight")
         if self._config.layer_input_size:
@@ -195,12 +197,12 @@ class NetworkBuilder:
         for field, name in _MATRICES.items():
             if f"{prefix}{name}.weight" in self._stored:
                 heads = {"q": config.heads, "k": sizes.kv_heads}.get(field, 0)
-                setattr(layer, field, self._matrix(prefix + name, field, heads))
+                setattr(layer, field, self._pack_linear(prefix + name, field, heads))
         if config.hyper_connections:
-            layer.attention_mixer = self._mixer(f"{prefix}attention_mixer")
-            layer.ffn_mixer = self._mixer(f"{prefix}mlp_mixer")
+            layer.attention_mixer = self._build_mixer(f"{prefix}attention_mixer")
+            layer.ffn_mixer = self._build_mixer(f"{prefix}mlp_mixer")
         if config.delta_net and config.is_recurrent(index):
-            self._fill_delta_rule(layer, config.delta_net.layers.index(index), f"{prefix}linear_attn.")
+            self._fill_delta_net(layer, config.delta_net.layers.index(index), f"{prefix}linear_attn.")
         if config.experts:
             experts = layer.experts
             experts.router_norm = experts.input_norm = layer.ffn_norm
@@ -208,31 +210,31 @@ class NetworkBuilder:
             if config.experts.own_norms:
                 weight = as_floats(self._stored[f"{prefix}router_norm.weight"])
                 experts.router_norm = self._store_fp32_copy(weight * config.hidden_size**-0.5)
-            experts.router = self._matrix(f"{prefix}mlp.router", "router")
+            experts.router = self._pack_linear(f"{prefix}mlp.router", "router")
             for field, name in _MLP.items():
-                setattr(experts, field, self._matrix(f"{prefix}mlp.experts.{name}", field))
+                setattr(experts, field, self._pack_linear(f"{prefix}mlp.experts.{name}", field))
 
-    def _fill_delta_rule(self, layer: DecoderLayer, cache_index: int, prefix: str) -> None:
+    def _fill_delta_net(self, layer: DecoderLayer, cache_index: int, prefix: str) -> None:
         delta = layer.delta
         for field in ("qkv", "z", "b", "a"):
-            setattr(delta, field, self._matrix(f"{prefix}in_proj_{field}", field))
+            setattr(delta, field, self._pack_linear(f"{prefix}in_proj_{field}", field))
         self._fill_vectors(delta, prefix, {name: name for name in ("decay", "dt", "norm")})
         delta.convolution = self._store_fp32_copy(as_floats(self._stored[f"{prefix}conv1d.weight"]).T)
         delta.cache_index = cache_index
-        layer.out = self._matrix(f"{prefix}out_proj", "out")
+        layer.out = self._pack_linear(f"{prefix}out_proj", "out")
         if rotation := self._stored[f"{prefix}out_proj.weight"].rotation:
             delta.groups_value_heads = rotation.groups_value_heads
 
-    def _mixer(self, name: str) -> StreamMixer:
+    def _build_mixer(self, name: str) -> StreamMixer:
         """Build a mixer from tensors that `mixers.rearranged` has put into the order of step.h."""
-        mixer = StreamMixer(self._matrix(f"{name}.down", "mixer"), self._matrix(f"{name}.up", "mixer"))
+        mixer = StreamMixer(self._pack_linear(f"{name}.down", "mixer"), self._pack_linear(f"{name}.up", "mixer"))
         self._fill_vectors(mixer, f"{name}.", {"norm": "norm", "inject": "inject"})
         return mixer
 
     def _fill_ngrams(self, network: Network, sizes: NgramConfig, prefix: str) -> None:
         ngrams = network.ngrams
-        ngrams.key = self._matrix(f"{prefix}key_proj", "ngrams")
-        ngrams.value = self._matrix(f"{prefix}value_proj", "ngrams")
+        ngrams.key = self._pack_linear(f"{prefix}key_proj", "ngrams")
+        ngrams.value = self._pack_linear(f"{prefix}value_proj", "ngrams")
         norms = {"key_norm": "key_norm", "query_norm": "query_norm", "convolution_norm": "conv_norm"}
         self._fill_vectors(ngrams, prefix, norms)
         ngrams.convolution = self._store_fp32_copy(as_floats(self._stored[f"{prefix}conv1d.weight"]).T)
@@ -241,14 +243,13 @@ class NetworkBuilder:
         ngrams.dilation = sizes.size
 
     def _fill_indexers(self, network: Network, sizes: IndexerConfig, layers_prefix: str) -> None:
-        """Give each attention layer its indexer."""
         indices = [index for index in range(self._config.layers) if not self._config.is_recurrent(index)]
         network.sparse = SparseSizes(len(indices), sizes.heads, sizes.head_dim, sizes.block_tokens, sizes.budget_blocks)
         for number, index in enumerate(indices):
             prefix = f"{layers_prefix}{index}.indexer."
             indexer = network.layers[index].indexer
-            indexer.q = self._matrix(f"{prefix}q_proj", "indexer", sizes.heads)
-            indexer.k = self._matrix(f"{prefix}k_proj", "indexer", 1)
+            indexer.q = self._pack_linear(f"{prefix}q_proj", "indexer", sizes.heads)
+            indexer.k = self._pack_linear(f"{prefix}k_proj", "indexer", 1)
             self._fill_vectors(indexer, prefix, {"q_norm": "q_norm", "k_norm": "k_norm"}, sizes.head_dim)
             indexer.cache_index = number
 
@@ -259,8 +260,8 @@ class NetworkBuilder:
             if f"{prefix}{name}.weight" in self._stored:
                 setattr(structure, field, self.vector(f"{prefix}{name}.weight", head_dim))
 
-    def _matrix(self, name: str, field: str, heads: int = 0) -> Matrix:
-        matrix = self._pack(f"{name}.weight", heads, narrow=field in self._narrow)
+    def _pack_linear(self, name: str, field: str, heads: int = 0) -> Matrix:
+        matrix = self._pack(f"{name}.weight", heads, narrow=field in self._int8_matrices)
         if f"{name}.bias" in self._stored:
             matrix.bias = self.vector(f"{name}.bias", heads and matrix.out_features // heads)
         return matrix
@@ -269,7 +270,7 @@ class NetworkBuilder:
         """Pack a matrix, and attach its Hadamard rotation if it has one."""
         matrix = self._panels.matrix(name, heads, narrow, self._config.rotary_dim)
         if rotation := self._stored[name].rotation:
-            self._kept.append(rotation.signs)
+            self._keep_alive.append(rotation.signs)
             matrix.hadamard_block_size = rotation.block_size
             matrix.hadamard_signs = rotation.signs.ctypes.data
         return matrix

@@ -1,8 +1,8 @@
 """The KV cache of the packed (CPU) engine, with a *slot* for each running request.
 
-`PackedKvRows` holds the KV entries of full-attention layers. A slot's *state* is what cannot be cut at any position:
-the recurrent states of Gated DeltaNet layers, or the ring buffers of sliding-window layers. A slot loses its state when
-it receives another sequence's KV entries.
+`PackedKvRows` holds the KV entries of full-attention layers. A slot's *state* is the part that cannot be truncated to
+an arbitrary position: the recurrent states of Gated DeltaNet layers, or the ring buffers of sliding-window layers.
+Copying or restoring KV entries into a slot invalidates its state. To *save* is to copy out, for the prefix cache.
 """
 
 import ctypes
@@ -18,7 +18,7 @@ from dspark.native.step_library import padded
 
 
 class PackedCache:
-    """The KV entries of every position, and the `states`, if the model has any.
+    """A KV cache of `slots` slots with `length` positions each. `description` is the structure that the kernels read.
 
     `number_bytes` is the size of an element: 4, 2 or 1. With `is_int16`, two bytes are an integer instead of fp16.
     `window` is the sliding window of the layers that use ring buffers, or 0. `PackedKvRows` explains `columns` and
@@ -52,7 +52,7 @@ class PackedCache:
             self.ngram_context = self.states.ngram_context
         elif window:
             ring_positions = min(padded(window + config.ring_spare_tokens), self.length)
-            layers = config.kv_layers(True, in_rings=True)
+            layers = config.kv_layers(rings=True, in_rings=True)
             rows = PackedKvRows(layers, slots, ring_positions, number_bytes, columns, has_signed_keys=has_signed_keys)
             rows.description.is_int16 = is_int16
             self.states = PackedRings(rows, slots, self.length, window, config.ring_spare_tokens)
@@ -67,11 +67,10 @@ class PackedCache:
     def copy_rows(self, source: int, slot: int, count: int, start: int = 0) -> None:
         """Copy the KV entries [start, count) between slots, as `Target.copy_kv` describes."""
         saved.check_range(start, count, self.length)
-        for destination, original in zip(
-            *(self._rows.views(slot_index, start, count) for slot_index in (slot, source)), strict=True
-        ):
+        source_views = self._rows.views(source, start, count)
+        for destination, original in zip(self._rows.views(slot, start, count), source_views, strict=True):
             destination[...] = original
-        self._lose_state(slot)
+        self._invalidate_state(slot)
 
     def saved_bytes(self, count: int) -> int:
         return self._rows.saved_bytes(0, count)
@@ -85,8 +84,8 @@ class PackedCache:
         saved_start, saved_end = saved.decode_header(copy, 2)
         saved.check_range(start, count, self.length)
         saved.check_saved_range(saved_start, saved_end, start, count)
-        self._rows.restore(copy[1], slot, start, count, saved_end)
-        self._lose_state(slot)
+        self._rows.restore(copy[1], slot, start, count, saved_end)  # the data follow the header
+        self._invalidate_state(slot)
 
     def free_slot(self, slot: int, keep: int = 0) -> None:
         """Free a slot's positions from `keep` on, as `Target.free_slot` describes."""
@@ -94,6 +93,6 @@ class PackedCache:
         if self.states and not self.states.tracker.truncate(slot, keep):
             self.states.free(slot)
 
-    def _lose_state(self, slot: int) -> None:
+    def _invalidate_state(self, slot: int) -> None:
         if self.states:
             self.states.tracker.reset(slot)

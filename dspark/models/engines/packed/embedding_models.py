@@ -1,8 +1,7 @@
 """Embedding models and cross-encoders (rerankers) on the packed engine, which is dspark's CPU backend.
 
 It runs BERT and RoBERTa encoders, and the decoders of dspark's model families. `plan` reads only the headers, and
-returns a model that can estimate its memory before `load` reads the weights. A *hole* is a run of zeros in a weight
-file, as an incomplete download leaves it.
+returns a model that can estimate its memory before `load` reads the weights.
 
 Invariant: a vector has the same bits in any batch, and with any number of threads.
 """
@@ -48,7 +47,7 @@ from dspark.native.step_library import BLOCK
 
 DEFAULT_PASS_TOKENS = 512
 _ACTIVATION_BYTES_PER_HIDDEN_UNIT = 90
-_KV_BYTES = 2
+_KV_ELEMENT_BYTES = 2
 
 type _ComputeStates = Callable[[Sequence[TokenSequence]], Sequence[Floats]]
 """A function that returns the last hidden states of each input. It may leave out tokens that are not pooled."""
@@ -156,7 +155,7 @@ class _PackedModel[Config: (EncoderConfig, DecoderConfig)](EmbeddingModel):
         self._tensors = {}
         pooling = self.pooling
 
-        def finish(states: Floats) -> Floats:
+        def pool_and_project(states: Floats) -> Floats:
             vector: Floats = states.mean(axis=0) if pooling == "mean" else states[0 if pooling == "CLS" else -1]
             for (weight, bias), has_tanh in dense_layers:
                 # BLAS would start threads of its own, which compete with the threads of the next pass.
@@ -164,9 +163,10 @@ class _PackedModel[Config: (EncoderConfig, DecoderConfig)](EmbeddingModel):
                 vector = np.tanh(vector) if has_tanh else vector
             return vector
 
-        return lambda inputs: np.stack([finish(states) for states in compute_states(inputs)])
+        return lambda inputs: np.stack([pool_and_project(states) for states in compute_states(inputs)])
 
     def _refuse_holes(self) -> None:
+        """Refuse a weight file with a long run of zeros, as an incomplete download leaves it."""
         if isinstance(self.source, GgufSource):
             refuse_holes(self.source, self._options)
         elif not self._options.allows_zero_weights:
@@ -199,11 +199,11 @@ class _EncoderModel(_PackedModel[EncoderConfig]):
         super().__init__(source, options, context_limit, config, tensors, modules)
         self.is_cross_encoder = config.has_classifier
         self.weight_bytes = count_layer_bytes(config) + tensors["token_embd.weight"].data.nbytes
-        self._word_count = tensors["token_embd.weight"].shape[0]
+        self._embedding_rows = tensors["token_embd.weight"].shape[0]
 
     @property
     def _vocab_size(self) -> int:
-        return self._word_count
+        return self._embedding_rows
 
     @property
     def ram_bytes(self) -> int:
@@ -251,23 +251,25 @@ class _DecoderModel(_PackedModel[DecoderConfig]):
 
     @property
     def ram_bytes(self) -> int:
-        description = ModelDescription.of_decoder(self._config, _KV_BYTES, compiled=True, positions=self.max_context)
+        description = ModelDescription.of_decoder(
+            self._config, _KV_ELEMENT_BYTES, compiled=True, positions=self.max_context
+        )
         # The slot of a pass's n-th longest input never holds more than an n-th of the pass.
-        lengths = [self.max_context, *(self.pass_tokens // rank + BLOCK for rank in range(2, MAX_PASS_INPUTS + 1))]
+        lengths = [self.max_context, *(self.pass_tokens // n + BLOCK for n in range(2, MAX_PASS_INPUTS + 1))]
         cache_bytes = sum(lengths) * description.position_bytes + MAX_PASS_INPUTS * description.slot_bytes
         activation_bytes = self.pass_tokens * self._config.hidden_size * _ACTIVATION_BYTES_PER_HIDDEN_UNIT
         return int(self.weight_bytes + cache_bytes + activation_bytes)
 
     def _load_network(self) -> _ComputeStates:
-        is_narrow = self._options.dtype == PACKED
+        has_int8_activations = self._options.dtype == PACKED
         target = PackedTarget(
             self._config,
             self._tensors,
             max_positions=self.max_context,
-            narrow=is_narrow,
+            narrow=has_int8_activations,
             threads=self._options.threads,
-            kv_bytes=_KV_BYTES,
-            int16_kv=is_narrow and not self._config.indexer,
+            kv_bytes=_KV_ELEMENT_BYTES,
+            int16_kv=has_int8_activations and not self._config.indexer,
         )
         return _DecoderStates(target, self.max_context, self.pass_tokens, self.pooling).compute
 

@@ -32,9 +32,9 @@ def count_layer_bytes(config: EncoderConfig) -> int:
 
 
 class PackedEncoder:
-    """An encoder that has copied its weights. It is not thread-safe. The constructor raises ModelConfigError.
+    """A loaded encoder, which no longer needs its file. It is not thread-safe. The constructor raises ModelConfigError.
 
-    With `first_tokens_only`, the last layer computes only the first token of each input.
+    With `first_tokens_only`, as for CLS pooling, the last layer computes only the first token of each input.
     """
 
     def __init__(
@@ -48,16 +48,16 @@ class PackedEncoder:
     ) -> None:
         native = step_library.library()
         assert native is not None
-        self._encode = native.dspark_step_encode
+        self._native_encode = native.dspark_step_encode
         self._instruction_set = step_library.INSTRUCTIONS.index(instructions or best_instructions())
         self._threads = threads or step_library.threads()
         self._config = config
         self._scratch = AlignedBuffer(np.uint8)
         self._states = AlignedBuffer(np.float32)
 
-        words = tensors["token_embd.weight"]
-        with read_once(words.data):
-            self._token_embeddings = replace(words, storage=words.data.copy())
+        embedding = tensors["token_embd.weight"]
+        with read_once(embedding.data):
+            self._token_embeddings = replace(embedding, storage=embedding.data.copy())
         self._position_embeddings = _read_floats(tensors, "position_embd.weight")
         self._token_types = np.zeros((1, config.hidden_size), np.float32)
         if "token_types.weight" in tensors:
@@ -92,17 +92,17 @@ class PackedEncoder:
         args.first_rows = first_rows.ctypes.data
         args.sequence_count = len(inputs)
         # The kernel returns 0, or the size of the larger scratch buffer that it needs.
-        while needed_bytes := self._encode(self._instruction_set, args, self._threads):
+        while needed_bytes := self._native_encode(self._instruction_set, args, self._threads):
             self._scratch.lend(args, needed_bytes)
         if args.first_tokens_only:
             return [states[row : row + 1] for row in range(len(inputs))]
         return [states[begin:end] for begin, end in spans]
 
     def _add_types_and_positions(self, sequence: TokenSequence, states: Floats) -> None:
-        first_length = sequence.second_type_start or len(sequence)
-        states[:first_length] += self._token_types[0]
+        first_text_tokens = sequence.second_type_start or len(sequence)
+        states[:first_text_tokens] += self._token_types[0]
         # A model with a single token type gives it to both texts.
-        states[first_length:] += self._token_types[:2][-1]
+        states[first_text_tokens:] += self._token_types[:2][-1]
         if (padding_id := self._config.padding_id) is None:
             states += self._position_embeddings[: len(sequence)]
         else:  # RoBERTa counts positions from its padding id on, and skips padding tokens
@@ -162,7 +162,7 @@ class _Packer:
         norms = np.sqrt(np.square(weight, dtype=np.float64).sum(axis=1))
         scales = np.maximum(norms / step_library.MAX_QUANT_NORM, np.finfo(np.float32).tiny).astype(np.float32)
         quants = np.rint(weight / scales[:, None]).astype(np.int16)
-        # An int32 is the pair of inputs that one lane multiplies.
+        # A SIMD lane multiplies two adjacent int16 weights at once, so each pair is moved as one int32.
         pairs = quants.view(np.int32).reshape(-1, self._panel_columns, in_features // 2)
         panels = self._panels[self._packed_count : self._packed_count + quants.size]
         panels.view(np.int32)[:] = pairs.transpose(0, 2, 1).reshape(-1)

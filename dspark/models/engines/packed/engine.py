@@ -4,8 +4,9 @@
 module accepts or refuses a model, sizes it for the memory plan, and loads it: whole, as a tensor-parallel rank's share,
 or as a pipeline stage.
 
-`layout` is a text that names everything that changes the bits of KV entries. It is part of the key of a cached prefix
-on disk, so that entries from other arithmetic are never reused. `kv_transforms.py` explains *KV transforms*.
+`layout` is a string that lists everything that affects the bits of KV entries. It is part of the key of a prefix that
+is cached on disk, so that entries which were computed differently are never reused. A *KV transform* evens out the
+outliers of a head's keys before they are quantised to 8 bits (`kv_transforms.py`).
 """
 
 from collections import Counter
@@ -34,7 +35,7 @@ from dspark.native import step_library
 _KV_FORMATS_BY_BYTES = {1: "int8", 2: "f16", 4: "fp32"}
 
 
-def _prefers_int16_kv(config: DecoderConfig, options: ModelEngineOptions) -> bool:
+def _uses_int16_kv(config: DecoderConfig, options: ModelEngineOptions) -> bool:
     """Return whether the KV cache holds 16-bit integers instead of fp16. Block-sparse attention needs floats."""
     is_default = options.dtype == PACKED and options.kv_cache_dtype == AUTO
     return is_default and not config.indexer
@@ -62,30 +63,32 @@ class PackedEngine(DecoderEngine):
 
     def __init__(self, source: TargetSource, options: ModelEngineOptions) -> None:
         super().__init__(source, options)
-        reason = native_support.obstacle(source.config)
-        if reason and options.pipeline_stages > 1:
+        obstacle = native_support.obstacle(source.config)
+        if obstacle and options.pipeline_stages > 1:
             raise ModelConfigError(
                 f"--pipeline-parallel-size {options.pipeline_stages}: only the engine {PACKED} has pipeline stages, "
-                f"and it cannot run this target, because {reason}: give 1"
+                f"and it cannot run this target, because {obstacle}: give 1"
             )
         layer_ranges.check_stages(source.config, options.pipeline_stages)
-        if reason and options.needs_packed:
+        if obstacle and options.needs_packed:
             raise ModelConfigError(
-                f"{options.needs_packed}: this target cannot run from packed weights, because {reason}: "
+                f"{options.needs_packed}: this target cannot run from packed weights, because {obstacle}: "
                 "leave the option out"
             )
-        if reason or not (options.packed or in_blocks(source.config, options.ranks)):
-            raise ModelConfigError(reason or f"the native pass needs {step_library.BLOCK} columns for each rank")
-        self._kv_bytes = (1 if options.kv_cache_dtype == "int8" else 2) if options.packed else 4
+        if obstacle or not (options.packed or in_blocks(source.config, options.ranks)):
+            raise ModelConfigError(obstacle or f"the native pass needs {step_library.BLOCK} columns for each rank")
+        self._kv_bytes = 4  # of one element, with --dtype fp32
+        if options.packed:
+            self._kv_bytes = 1 if options.kv_cache_dtype == "int8" else 2
         self._config = _fit_rings_to_images(source.config, options)
         self.description = ModelDescription.of_decoder(self._config, self._kv_bytes, compiled=True)
         self.dtype = options.dtype
         self.kernels = best_instructions()
-        # This text is in the keys of released prefix files, and stays. Changes are counted by `arithmetic.VERSION`.
+        # Existing prefix files have this string in their keys, so it must not change. Raise `arithmetic.VERSION`.
         self.layout = "packed 16, panels of 16"
-        if source.config.hadamard_rotation:  # dspark 0.6.0 ignored it, so the prefixes that it has stored are wrong
+        if source.config.hadamard_rotation:  # dspark 0.6.0 ignored the rotation, so its cached prefixes are wrong
             self.layout += ", Hadamard rotation"
-        self._int16_kv = _prefers_int16_kv(source.config, options)
+        self._int16_kv = _uses_int16_kv(source.config, options)
         self.kv_cache_format = "int16" if self._int16_kv else _KV_FORMATS_BY_BYTES[self._kv_bytes]
         if self._int16_kv:
             self.layout += f", 16-bit attention {arithmetic.INT16_ATTENTION_VERSION}"
@@ -120,21 +123,21 @@ class PackedEngine(DecoderEngine):
             raise ModelConfigError("it does not compute in bf16: leave it out, or leave out --dtype bf16")
 
     def weight_bytes(self) -> float:
-        if self._weight_bytes is None:  # a start asks several times
+        if self._weight_bytes is None:  # startup calls this several times
             self._weight_bytes = sum(map(_count_packed_bytes, self._tensors().values()))
         return self._weight_bytes
 
     def list_costs(self, positions: int | None = None) -> ModelCosts:
         """Return what each layer costs in slots of this length, for dividing the layers among pipeline stages."""
         config = self._config
-        weight_bytes: Counter[int | None] = Counter()
+        weight_bytes: Counter[int | None] = Counter()  # by layer, and None for the tensors outside the layers
         for name, tensor in self._tensors().items():
             weight_bytes[layer_ranges.find_layer(name)] += _count_packed_bytes(tensor)
         layers = []
-        for index, products in enumerate(layer_ranges.count_products(config)):
+        for index, multiplications in enumerate(layer_ranges.count_products(config)):
             layer_config = layer_ranges.slice_config(config, range(index, index + 1))
             cache = ModelDescription.of_decoder(layer_config, self._kv_bytes, compiled=True, positions=positions)
-            layers.append(LayerCost(products, weight_bytes[index], cache.position_bytes, cache.slot_bytes))
+            layers.append(LayerCost(multiplications, weight_bytes[index], cache.position_bytes, cache.slot_bytes))
         return ModelCosts(layers, ends=LayerCost(config.vocab_size * config.hidden_size, weight_bytes[None]))
 
     def load_stage(self, positions: int | None, layers: range) -> PackedStage:
@@ -159,7 +162,7 @@ class PackedEngine(DecoderEngine):
         """
         all_layouts = [*layouts, last.description.layout]
         # The whole target has KV transforms if any of its layers has.
-        if len({layout.replace(self._name_kv_transforms(), "") for layout in all_layouts}) > 1:
+        if len({layout.replace(self._describe_kv_transforms(), "") for layout in all_layouts}) > 1:
             return None
         return SavedLayers(self._config, cut, max(all_layouts, key=len), self._kv_bytes, last.whole.window)
 
@@ -173,8 +176,8 @@ class PackedEngine(DecoderEngine):
     def _quantization(self) -> str:
         """Return the quantisation to apply at load.
 
-        A draft model in floats is always quantised. Eight bits halve its pass, and can change acceptance but not the
-        output.
+        A draft model in floats is always quantised. That speeds up its pass, and can change the acceptance rate but
+        not the output.
         """
         if self.options.role == "draft model" and all(quantize.in_floats(tensor) for _, tensor in self.source.stored()):
             return self.options.draft_quantization
@@ -216,9 +219,9 @@ class PackedEngine(DecoderEngine):
         if any(tensor.is_rounded_to_16_bits for tensor in tensors.values()):
             self.layout += ", FP8 in 16 bits"  # dspark 0.8.0 stored its prefixes from such weights in fp32
         if model.has_kv_transforms:  # this depends on the weights, and so is not known earlier
-            self.layout += self._name_kv_transforms()
+            self.layout += self._describe_kv_transforms()
 
-    def _name_kv_transforms(self) -> str:
+    def _describe_kv_transforms(self) -> str:
         """Return the part of the layout that says that some KV heads have a transform."""
         key_biases = f", key biases {arithmetic.KEY_BIAS_VERSION}" if self.source.config.qkv_bias else ""
         return f", KV transforms {arithmetic.KV_TRANSFORM_VERSION}{key_biases}"

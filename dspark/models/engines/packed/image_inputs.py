@@ -29,12 +29,12 @@ class ImageInputArrays:
     """The position at which each token's image ends, or 0 for a text token."""
     embeddings: np.ndarray
     angles: np.ndarray | None
-    """The cosines and the sines, or None for a model without M-RoPE."""
+    """The RoPE cosines at index 0 and the sines at index 1, or None for a model without M-RoPE."""
     block_angles: np.ndarray | None
     """The angles of the first position in each token's block of sparse attention, or None for a dense model."""
 
     def describe(self) -> step_library.ImageInputs:
-        """Return the structure that the compiled pass reads."""
+        """Return the C structure that points to these arrays."""
         structure = step_library.ImageInputs(self.image_ends.ctypes.data, self.embeddings.ctypes.data)
         if self.angles is not None:
             structure.cosine = self.angles[0].ctypes.data
@@ -50,7 +50,7 @@ def gather_image_inputs(
 ) -> ImageInputArrays:
     """Collect the inputs of a pass. Raises ValueError for an image span that cannot be computed as given.
 
-    With `is_embedded`, the pass starts from a residual stream that has the images' embeddings already.
+    With `is_embedded`, as in a pipeline stage, the pass's input already contains the images' embeddings.
     """
     tokens = [token for segment in segments for token in segment.tokens]
     image_ends = np.zeros(len(tokens), np.int64)
@@ -99,7 +99,7 @@ def _gather_angles(
     for segment in segments:
         end = segment.start + len(segment.tokens)
         block_starts = np.arange(segment.start, end) // block_tokens * block_tokens
-        first = int(block_starts[0])
-        positions.append(rotary_positions(segment.images, first, end)[block_starts - first])
+        first_position = int(block_starts[0])
+        positions.append(rotary_positions(segment.images, first_position, end)[block_starts - first_position])
     axes = frequency_axes(config.mrope_section, step_library.padded(config.rotated_numbers) // 2)
     return rotations.gather(np.concatenate(positions)[:, axes])

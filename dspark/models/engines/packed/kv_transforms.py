@@ -1,8 +1,10 @@
 """Finds the KV heads whose outlier channels would spoil an 8-bit KV cache, and builds a transform for each.
 
-A *transform* evens out a head's keys before they are quantised. It has channel scales for large rows of the key
-projection and large weights of the key norm, *centres* that are subtracted for a large bias, and a Walsh-Hadamard
-transform for outliers that depend on the text. `native/step/attention/kv_transform.h` applies it.
+A *transform* evens out a head's keys before they are quantised. `native/step/attention/kv_transform.h` applies it:
+
+- It subtracts *centres*, the mean of a large key bias (after RoPE) over each block of positions.
+- It divides by channel scales, against large rows of the key projection and large weights of the key norm.
+- It applies a Walsh-Hadamard transform, against outliers that depend on the text.
 
 The magnitudes of the channels are estimated at load, by sending fixed random inputs through the input norm, the key
 projection and the key norm. So a transform depends only on the head's weights, and is the same for every request and on
@@ -28,7 +30,7 @@ _KV_SPLIT = 512
 _PROBE_COUNT = 32
 """The number of random inputs, which estimates the magnitude of a pair of channels to about 10 %."""
 _OUTLIER_RATIO = 10
-"""A channel that is this many times as large as its head's median leaves the others under five of their eight bits.
+"""The ratio to its head's median above which a channel is an outlier. The other channels then use under 5 of 8 bits.
 
 SmolLM2, SmolLM3 and Granite 3.1 reach ratios of 3 to 8.
 """
@@ -41,23 +43,20 @@ class KvTransforms:
 
     def __init__(self, config: DecoderConfig, network: Network, panels: Panels, rotations: PackedRopeTables) -> None:
         self.head_count = 0
-        self._kept: list[object] = []
+        self._keep_alive: list[object] = []
         for index, layer in enumerate(network.layers[: config.layers]):
-            if not layer.k.out_features:
+            if not layer.k.out_features:  # this layer computes no keys of its own
                 layer.kv_transforms = network.layers[config.layer(index).kv_source_layer].kv_transforms
                 continue
             # Damaged weights are reported by the forward pass, whose logits are then not finite.
             with np.errstate(all="ignore"):
                 variances, biases = _estimate_keys(layer, panels, config)
                 frequencies = rotations.frequencies(layer.cosine, layer.head_dim)
-                heads = [
-                    self._build(variance, bias, frequencies)
-                    if config.qkv_bias or _has_outliers(variance)
-                    else KvTransform()
-                    for variance, bias in zip(variances, biases, strict=True)
-                ]
-            transforms = (KvTransform * layer.kv_heads)(*heads)
-            self._kept.append(transforms)
+                transforms = (KvTransform * layer.kv_heads)()  # all empty at first
+                for head, (variance, bias) in enumerate(zip(variances, biases, strict=True)):
+                    if config.qkv_bias or _has_outliers(variance):
+                        transforms[head] = self._build(variance, bias, frequencies)
+            self._keep_alive.append(transforms)
             layer.kv_transforms = ctypes.addressof(transforms)
 
     def _build(self, variance: np.ndarray, bias: np.ndarray, frequencies: np.ndarray) -> KvTransform:
@@ -67,17 +66,17 @@ class KvTransforms:
         if np.sqrt(bias_square.sum()) <= _CENTRING_RATIO * np.sqrt(variance.sum()):
             return KvTransform(self._store_fp32_copy(_channel_scales(variance + bias_square)))
         cosine, sine = cos_and_sin(np.outer(np.arange(_KV_SPLIT), frequencies))
-        first, second = bias.T
-        rotated = np.stack([first * cosine - second * sine, first * sine + second * cosine], axis=2)
+        real, imaginary = bias.T
+        rotated = np.stack([real * cosine - imaginary * sine, real * sine + imaginary * cosine], axis=2)
         blocks = rotated.reshape(-1, BLOCK, *bias.shape)
-        # Where RoPE turns fast, much of the bias remains after centring.
+        # At high RoPE frequencies, much of the bias remains after centring.
         scales = _channel_scales(variance + blocks[0].var(axis=0).sum(axis=1))
         centres = blocks.mean(axis=1).reshape(len(blocks), -1)
         return KvTransform(self._store_fp32_copy(scales), self._store_fp32_copy(centres / scales))
 
     def _store_fp32_copy(self, values: np.ndarray) -> int:
         fp32_copy = values.astype(np.float32)
-        self._kept.append(fp32_copy)
+        self._keep_alive.append(fp32_copy)
         return int(fp32_copy.ctypes.data)
 
 

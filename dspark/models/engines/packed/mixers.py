@@ -35,20 +35,20 @@ def rearranged(stored: Mapping[str, StoredTensor], streams: int) -> dict[str, St
 
 def _stack_by_stream(down: StoredTensor, streams: int) -> StoredTensor:
     """Split the input columns by stream, and stack the resulting matrices one below the other."""
-    rank, width = down.shape
+    low_rank, width = down.shape
     hidden = width // streams
-    parts = [TensorCut(columns=[range(first, first + hidden)]).of_stored(down) for first in range(0, width, hidden)]
+    parts = [TensorCut(columns=[range(start, start + hidden)]).of_stored(down) for start in range(0, width, hidden)]
     factors = parts[0].factors
     return replace(
         parts[0],
-        storage=StackedTensors(streams, rank, lambda stream: parts[stream].data),
-        shape=(streams * rank, hidden),
+        storage=StackedTensors(streams, low_rank, lambda stream: parts[stream].data),
+        shape=(streams * low_rank, hidden),
         factors=None if factors is None else np.tile(factors, streams),
     )
 
 
 def _interleave_streams(up: StoredTensor, streams: int) -> StoredTensor:
-    """Order the outputs so that the same `BLOCK` of all streams lies together."""
+    """Order the outputs as [block of outputs, stream, output within the block]."""
     order = np.arange(up.shape[0]).reshape(streams, -1, BLOCK).transpose(1, 0, 2).reshape(-1)
 
     def read_rows(_: int) -> np.ndarray:
@@ -62,6 +62,6 @@ def _interleave_streams(up: StoredTensor, streams: int) -> StoredTensor:
 
 
 def _fold_norm(inject: StoredTensor, norm: StoredTensor, streams: int) -> StoredTensor:
-    """Multiply by the norm's weights. The result is a flat vector, because a panel would be mostly padding."""
+    """Multiply `inject` by the norm's weights. The result is a flat vector, because a panel would be mostly padding."""
     weights = as_floats(inject) * as_floats(norm).reshape(-1)
     return from_floats(weights.reshape(streams, streams, -1).transpose(1, 0, 2).flatten())

@@ -48,7 +48,7 @@ class PassResult(ForwardResult):
 
 
 def is_supported(config: DecoderConfig) -> bool:
-    """Whether the native passes have code for these sizes, and this machine has the library."""
+    """Return whether the C kernels support this model's sizes, and are installed."""
     head_dims = [config.layer(index).head_dim for index in range(config.layers)]
     head_dims += [config.indexer.head_dim] if config.indexer else []
     widths = [config.hidden_size, config.intermediate_size, config.layer_input_size, *head_dims]
@@ -56,9 +56,9 @@ def is_supported(config: DecoderConfig) -> bool:
     widths += [config.delta_net.key_dim, config.delta_net.value_dim] if config.delta_net else []
     widths += [config.hyper_connections.rank] if config.hyper_connections else []
     widths += [config.ngrams.width] if config.ngrams else []
-    fits = max(head_dims) <= step_library.MAX_HEAD_DIM and not any(width % BLOCK for width in widths)
-    fits &= config.key_elements_per_token > 0
-    return fits and step_library.library() is not None
+    if max(head_dims) > step_library.MAX_HEAD_DIM or any(width % BLOCK for width in widths):
+        return False
+    return config.key_elements_per_token > 0 and step_library.library() is not None
 
 
 class PackedNetwork:
@@ -103,37 +103,36 @@ class PackedNetwork:
         self.panels = Panels(stored, instructions, memory)
         self._builder = NetworkBuilder(config, stored, self.panels, narrow)
         self._int32_arguments = AlignedBuffer(np.int32)
-        self._places = AlignedBuffer(np.int64)
-        """Six numbers for each segment: slot, start, first row, token count, and the two of its `StateAdvance`."""
+        self._segment_table = AlignedBuffer(np.int64)
+        """Each segment's slot, start, first row, token count, and its state's position before and after the pass."""
         self._scratch = AlignedBuffer(np.uint8)
         self._taps = AlignedBuffer(np.uint16)
         self._logits = AlignedBuffer(np.float32)
         self._hidden = AlignedBuffer(np.float32)
         self._streams = AlignedBuffer(np.float32)
-        self._work = step_library.PassArgs()
-        """The arguments of the C pass, which every pass reuses."""
+        self._pass_args = step_library.PassArgs()
         self._images: ImageInputArrays | None = None
-        self._share = share
+        self._rank_share = share
         if share is not None:
-            self._bounds = np.array(share.bounds, np.int64)
+            self._shard_bounds = np.array(share.bounds, np.int64)
             self._routing_digest = np.zeros(1, np.int64)
-            has_narrow_products = bool(narrow) and any(map(is_quantized, stored.values()))
+            has_int8_activations = bool(narrow) and any(map(is_quantized, stored.values()))
             group = step_library.RankGroup(
                 *share.ranks.native_collectives(),
-                bounds=self._bounds.ctypes.data,
+                bounds=self._shard_bounds.ctypes.data,
                 routing_digest=self._routing_digest.ctypes.data,
                 rank=share.ranks.rank,
                 size=share.ranks.size,
                 split_embedding=share.embedded is not None,
-                quant_bytes=compact_code_bytes(config, narrow=has_narrow_products) if share.compact else 0,
+                quant_bytes=compact_code_bytes(config, narrow=has_int8_activations) if share.compact else 0,
             )
-            self._work.group = ctypes.pointer(group)
-        self._network = self._builder.network(names, positions, rings)
+            self._pass_args.group = ctypes.pointer(group)
+        self._network = self._builder.build(names, positions, rings)
         self.layers: list[step_library.DecoderLayer] = [self._network.layers[index] for index in range(config.layers)]
         """The layers' C structures, in which a DSpark or DFlash drafter sets further fields."""
 
     def add_kv_transforms(self) -> bool:
-        """Prepare the network for 8-bit KV caches, and for no others. Return whether any KV head needs a transform."""
+        """Even out key outliers, after which only 8-bit KV caches may be used. Return whether any head needed that."""
         self._kv_transforms = KvTransforms(self.config, self._network, self.panels, self._builder.rotations)
         return self._kv_transforms.head_count > 0
 
@@ -145,7 +144,7 @@ class PackedNetwork:
     def restrict_logits(self, ids: np.ndarray) -> None:
         """Let later passes compute only the logits of these tokens, in this order. Argmaxes then index `ids`.
 
-        They must come in aligned runs of `BLOCK`, because the kernels read whole panels. The last run may be shorter.
+        `ids` must come in aligned runs of `BLOCK`, because the kernels read whole panels. The last run may be shorter.
         """
         starts = ids[::BLOCK]
         if (starts % BLOCK).any() or not 0 <= starts.min() <= starts.max() < self.config.vocab_size:
@@ -169,9 +168,9 @@ class PackedNetwork:
         With `with_argmax`, the pass also finds their argmaxes. For an MTP head, `mtp_hidden` is the hidden state that
         goes with each token, as fp32 [tokens, `residual_width`]. It may be the `residual` of the last pass.
         """
-        pass_args = self._work
-        self._place(cache, [(s.slot, s.start, len(s.tokens)) for s in segments])
-        tokens = self._take_inputs(segments)
+        pass_args = self._pass_args
+        self._prepare_segments(cache, [(s.slot, s.start, len(s.tokens)) for s in segments])
+        tokens = self._prepare_tokens_and_images(segments)
         tree = TreeInputArrays(segments) if any(segment.tree for segment in segments) else None
         pass_args.tree = ctypes.pointer(tree.description) if tree else None
         rows = len(tokens)
@@ -184,7 +183,7 @@ class PackedNetwork:
             mtp_hidden = np.ascontiguousarray(mtp_hidden, np.float32)
             pass_args.mtp_hidden = kernels.address_of(mtp_hidden)
         logit_indices = range(rows) if logit_rows is None else logit_rows
-        if self._share is not None and (local_ids := self._share.embedded) is not None:
+        if self._rank_share is not None and (local_ids := self._rank_share.embedded) is not None:
             tokens = [token - local_ids.start if token in local_ids else -1 for token in tokens]
         elif min(tokens) < 0 or max(tokens) >= self.config.vocab_size:
             raise ValueError("a token id is outside the vocabulary")
@@ -221,10 +220,10 @@ class PackedNetwork:
             self.thread_tuner.run(shape, lambda threads: self._compute(cache, segments, threads))
         else:
             self._compute(cache, segments, self.threads)
-        if self._share is not None:
-            self._share.ranks.check()
+        if self._rank_share is not None:
+            self._rank_share.ranks.check()
             if self.config.experts:
-                self._share.ranks.agree(self._routing_digest, "choice of experts")
+                self._rank_share.ranks.agree(self._routing_digest, "choice of experts")
         return PassResult(
             logits[:, :vocab_size], taps, hidden, residual, best=buffer[input_count:].tolist() if with_argmax else None
         )
@@ -232,18 +231,18 @@ class PackedNetwork:
     def connect_residual(self, given: np.ndarray | None, output: np.ndarray | None) -> None:
         """Let later passes start from `given` instead of the embedding, and end in `output` instead of the LM head.
 
-        Each is contiguous fp32 [tokens, `residual_width`], which the caller keeps alive, or None for the usual end.
+        Each is contiguous fp32 [tokens, `residual_width`], which the caller keeps alive, or None for the default.
         """
-        self._work.residual_input = None if given is None else given.ctypes.data
-        self._work.residual_output = None if output is None else output.ctypes.data
+        self._pass_args.residual_input = None if given is None else given.ctypes.data
+        self._pass_args.residual_output = None if output is None else output.ctypes.data
 
     def embed(self, cache: PackedCache, segments: Sequence[Segment]) -> np.ndarray:
         """Return the input of the first layer for all tokens and images, as fp32 [tokens, hidden]."""
-        pass_args = self._work
-        self._place(cache, [(s.slot, s.start, len(s.tokens)) for s in segments])
+        pass_args = self._pass_args
+        self._prepare_segments(cache, [(s.slot, s.start, len(s.tokens)) for s in segments])
         embedded = np.empty((pass_args.rows, self.config.hidden_size), np.float32)
         self.connect_residual(None, embedded)
-        tokens = self._take_inputs(segments)
+        tokens = self._prepare_tokens_and_images(segments)
         if min(tokens) < 0 or max(tokens) >= self.config.vocab_size:
             raise ValueError("a token id is outside the vocabulary")
         self._int32_arguments.take(len(tokens))[:] = tokens
@@ -270,18 +269,18 @@ class PackedNetwork:
         fc: step_library.Matrix,
         norm: int,
     ) -> None:
-        """Compute the keys and values of `places` (slot, start, count) from the target's taps.
+        """Compute a drafter's keys and values from the target's taps. `places` holds (slot, start, token count).
 
         `taps` is [tokens, taps * d], in bf16 as uint16. `fc` projects them to hidden states, and `norm` is the address
         of the weights that these hidden states are normed with.
         """
-        self._place(cache, places)
-        if len(taps) != self._work.rows:
-            raise ValueError(f"{len(taps)} rows of taps for {self._work.rows} positions")
+        self._prepare_segments(cache, places)
+        if len(taps) != self._pass_args.rows:
+            raise ValueError(f"{len(taps)} rows of taps for {self._pass_args.rows} positions")
         if taps.shape[1] * taps.itemsize != 2 * fc.in_features:
             raise ValueError(f"a row of taps has {taps.shape[1]} values of {taps.dtype}, not {fc.in_features} of bf16")
         taps = np.ascontiguousarray(taps)
-        self._call(cache, step_library.TapInputs(fc, norm, kernels.address_of(taps)), self.threads)
+        self._call_native(cache, step_library.TapInputs(fc, norm, kernels.address_of(taps)), self.threads)
 
     def use_threads(self, threads: int, work_ns: ctypes.c_int64 | None = None) -> None:
         """Set the number of threads for later passes.
@@ -290,7 +289,7 @@ class PackedNetwork:
         their work would have taken at full speed.
         """
         self.threads = threads
-        self._work.work_ns = None if work_ns is None else ctypes.pointer(work_ns)
+        self._pass_args.work_ns = None if work_ns is None else ctypes.pointer(work_ns)
 
     def read_weights(self) -> int:
         """Benchmark reading the weights of a one-token pass, without computing. Return their bytes."""
@@ -311,7 +310,7 @@ class PackedNetwork:
 
     def count_expert_bytes(self, total: ctypes.c_int64 | None) -> None:
         """Let later passes add to `total` the bytes of the distinct experts that they read. None ends that."""
-        self._work.expert_bytes = None if total is None else ctypes.pointer(total)
+        self._pass_args.expert_bytes = None if total is None else ctypes.pointer(total)
 
     def only_multiply(self, rows: int) -> int:
         """Benchmark the int8 multiplications of a pass of `rows` tokens, without reading. Return their number."""
@@ -329,7 +328,7 @@ class PackedNetwork:
         """Return the address of a vector's fp32 copy, which lives as long as this network."""
         return self._builder.vector(name)
 
-    def _place(self, cache: PackedCache, segment_ranges: Sequence[tuple[int, int, int]]) -> None:
+    def _prepare_segments(self, cache: PackedCache, segment_ranges: Sequence[tuple[int, int, int]]) -> None:
         """Validate each segment's (slot, start, count), and write it into the arguments of the C pass."""
         max_positions = min(cache.length, self.positions)
         rows = 0
@@ -342,39 +341,39 @@ class PackedNetwork:
                 cache.commit_memory(slot, start + count)
             fields += (slot, start, rows, count, 0, 0)
             rows += count
-        self._places.take(len(fields))[:] = fields
-        self._work.segments = self._places.address
-        self._work.segment_count = len(segment_ranges)
-        self._work.rows = rows
+        self._segment_table.take(len(fields))[:] = fields
+        self._pass_args.segments = self._segment_table.address
+        self._pass_args.segment_count = len(segment_ranges)
+        self._pass_args.rows = rows
 
-    def _take_inputs(self, segments: Sequence[Segment]) -> list[int]:
+    def _prepare_tokens_and_images(self, segments: Sequence[Segment]) -> list[int]:
         """Hand the segments' images to the pass, if there are any, and return the token ids that it should read."""
         if any(segment.images for segment in segments):
-            is_embedded = bool(self._work.residual_input)
+            is_embedded = bool(self._pass_args.residual_input)
             self._images = gather_image_inputs(self.config, segments, self._builder.rotations, is_embedded=is_embedded)
-            self._work.images = ctypes.pointer(self._images.describe())
+            self._pass_args.images = ctypes.pointer(self._images.describe())
             return self._images.tokens
         if self._images is not None:
-            self._images = self._work.images = None
+            self._images = self._pass_args.images = None
         return [token for segment in segments for token in segment.tokens]
 
     def _compute(self, cache: PackedCache, segments: Sequence[Segment], threads: int) -> None:
         """Make the native call of a prepared pass, and record how it has advanced the slots' states."""
         if not cache.states:
-            self._call(cache, None, threads)
+            self._call_native(cache, None, threads)
             return
         advances = cache.states.tracker.plan(segments)
-        self._places.array[: 6 * len(segments)].reshape(-1, 6)[:, 4:] = advances
+        self._segment_table.array[: 6 * len(segments)].reshape(-1, 6)[:, 4:] = advances
         if cache.ngram_context and self._ngram_table:
             embeddings = self._ngram_table.embed(cache.ngram_context.windows(segments))
-            self._work.ngram_embeddings = kernels.address_of(embeddings)
-        self._call(cache, None, threads)
+            self._pass_args.ngram_embeddings = kernels.address_of(embeddings)
+        self._call_native(cache, None, threads)
         cache.states.tracker.commit(segments, advances)
         if cache.ngram_context:
             cache.ngram_context.commit(segments)
 
-    def _call(self, cache: PackedCache, tap_inputs: step_library.TapInputs | None, threads: int) -> None:
+    def _call_native(self, cache: PackedCache, tap_inputs: step_library.TapInputs | None, threads: int) -> None:
         run = self.panels.native.dspark_step_pass
-        pass_args = self._work
+        pass_args = self._pass_args
         while scratch_bytes := run(self.panels.code, self._network, cache.description, pass_args, tap_inputs, threads):
             self._scratch.lend(pass_args, scratch_bytes)

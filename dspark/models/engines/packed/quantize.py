@@ -1,8 +1,8 @@
 """Quantises a float checkpoint at load, for the packed (CPU) engine's `--quantization` and for draft models.
 
-`quantized` only marks each matrix with its new format, as `packed_kind`. `rows_in` converts it later, while the weights
-are loaded piece by piece. Vectors such as norms stay in floats. The formats are GGUF's, so the kernels read them as
-they read a quantised file.
+`quantized` only marks each matrix with its new format, as `packed_kind`. `convert_rows` converts it later, while the
+weights are loaded piece by piece. Vectors such as norms stay in floats. The formats are GGUF's, so the kernels read
+them as they read a quantised file.
 """
 
 from collections.abc import Iterable, Iterator
@@ -71,7 +71,6 @@ def expanded(stored: Iterable[tuple[str, StoredTensor]]) -> Iterator[tuple[str, 
 
 
 def in_floats(tensor: StoredTensor) -> bool:
-    """Return whether the tensor is stored in floats, and so can be quantised."""
     return tensor.kind in _FLOAT_FORMATS
 
 
@@ -80,7 +79,7 @@ def is_quantized(tensor: StoredTensor) -> bool:
     return (tensor.kind if tensor.packed_kind is None else tensor.packed_kind) not in _FLOAT_FORMATS
 
 
-def rows_in(tensor: StoredTensor, kind: int) -> np.ndarray:
+def convert_rows(tensor: StoredTensor, kind: int) -> np.ndarray:
     """Convert a matrix to the GGUF format `kind`, and return its rows as bytes."""
     rows, inputs = tensor.shape
     native = step_library.library()
@@ -92,12 +91,12 @@ def rows_in(tensor: StoredTensor, kind: int) -> np.ndarray:
         scales = np.empty((block_count, 1 if kind == Kind.Q8_0 else 2), np.float32)
         addresses = (array.ctypes.data for array in (data, blocks, scales))
         native.dspark_step_quantize(*addresses, block_count, _NATIVE_BITS[kind], step_library.threads())
-        for field, values in enumerate(scales.T):
+        for field, values in enumerate(scales.T):  # a block begins with its scale and, except in Q8_0, its minimum
             blocks.view(np.float16)[:, field] = values
         return blocks.reshape(rows, -1)
     if (tensor.kind, kind) == (Kind.F32, Kind.F16) and tensor.factors is None:  # this saves two copies for FP8
         return tensor.data.view(np.float32).astype(np.float16).view(np.uint8)
     # Convert in pieces, because an LM head in fp32 can be as large as all layers in 4 bits.
     rows_per_piece = max(1, _CHUNK_WEIGHTS // inputs)
-    pieces = (tensor.rows(slice(first, first + rows_per_piece)) for first in range(0, rows, rows_per_piece))
+    pieces = (tensor.rows(slice(start, start + rows_per_piece)) for start in range(0, rows, rows_per_piece))
     return np.concatenate([gguf.quantize(as_floats(piece), Kind(kind)).view(np.uint8) for piece in pieces])

@@ -15,7 +15,7 @@ from dspark.models.segments import ImageSpan, Segment
 
 
 class PackedRings:
-    """The windows of all slots, with the same methods as `PackedStates`.
+    """The sliding windows of all slots. They are saved and restored like the recurrent states of `PackedStates`.
 
     `rows` holds the window plus `spare_tokens` positions, or the whole slot if that is shorter.
     """
@@ -29,15 +29,15 @@ class PackedRings:
 
     def save(self, slot: int, position: int) -> Saved:
         """Copy the slot's window that ends at `position`."""
-        self.tracker.state_position(slot, position)
-        first = max(position - self._window, 0)
-        return [saved.encode_header(first, position, self._window), self.rows.save(slot, first, position)]
+        self.tracker.state_position(slot, position)  # this raises if the ring no longer holds that window
+        window_start = max(position - self._window, 0)
+        return [saved.encode_header(window_start, position, self._window), self.rows.save(slot, window_start, position)]
 
     def restore(self, copy: Saved, slot: int) -> None:
-        first, position, window = saved.decode_header(copy, 3)
-        if not 0 <= position <= self._length or (first, window) != (max(position - window, 0), self._window):
-            raise ValueError(f"positions {first} to {position} were saved, which are no window of this cache")
-        self.rows.restore(copy[1], slot, first, position, position)
+        window_start, position, window = saved.decode_header(copy, 3)
+        if not 0 <= position <= self._length or (window_start, window) != (max(position - window, 0), self._window):
+            raise ValueError(f"positions {window_start} to {position} were saved, which are no window of this cache")
+        self.rows.restore(copy[1], slot, window_start, position, position)
         self.tracker.record_restore(slot, position)
 
     def free(self, slot: int) -> None:
@@ -54,6 +54,7 @@ class PackedRings:
             slot = segment.slot
             start = segment.start
             tokens = segment.tokens
+            # A ring that has not wrapped around yet has room for more than `spare_tokens`.
             while len(tokens) > (max_tokens := max(self._spare_tokens, self._window + self._spare_tokens - start)):
                 count = _tokens_before_cut(segment.images, start, max_tokens)
                 passes[-1].append(Segment(slot, start, tokens[:count], images=segment.images))

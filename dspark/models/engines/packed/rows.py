@@ -4,11 +4,11 @@ Each request's *slot* reserves virtual memory for the full context, and takes pa
 systems need an explicit commit first (`MUST_COMMIT`). A *stripe* is one contiguous run along a slot's positions, such
 as the keys of one head.
 
-Keys and values lie in *panels*, which interleave as many columns as the instruction set computes at once
+Keys and values are stored in *panels*, which interleave as many columns as the instruction set computes at once
 (`native/step/attention/kv_cache.h`). Saved entries always have AVX2's layout, so that any processor can restore them:
 panels of 16 columns, and 8-bit keys with an offset of 128.
 
-An *indexer* belongs to block-sparse attention, and has a raw key per position and a key per block.
+In block-sparse attention, an *indexer* selects the blocks to attend to. It caches a key per position and per block.
 """
 
 import math
@@ -24,7 +24,7 @@ from dspark.models.saved import Bytes
 from dspark.native import step_library
 from dspark.system import MUST_COMMIT, address_of, commit, decommit, sparse_memory
 
-_COMMITTED_AT_ONCE = 512
+_POSITIONS_PER_COMMIT = 512
 """The number of positions committed at a time. Each stripe takes a system call, and a large model has thousands."""
 _KEY_OFFSET = np.uint8(128)
 
@@ -32,13 +32,13 @@ _KEY_OFFSET = np.uint8(128)
 def _index_shapes(
     indexer: IndexerConfig, layers: Sequence[LayerSizes], slots: int, length: int
 ) -> list[tuple[int, ...]]:
-    """Return the shapes of the raw keys and of the block keys, in which each position has an equal part of a block."""
+    """Return the shapes of the indexer's two kinds of key. A block's key is spread evenly over its positions."""
     per_position = (slots, sum(1 for layer in layers if layer.kv_heads), length)
     return [(*per_position, indexer.head_dim), (*per_position, indexer.head_dim // indexer.block_tokens)]
 
 
 def _count_padded(start: int, end: int, unit_positions: int) -> int:
-    """Return the number of the positions [start, end), widened to whole units."""
+    """Return the number of the positions [start, end), once both ends are rounded outwards to whole units."""
     return end + -end % unit_positions - (start - start % unit_positions)
 
 
@@ -49,7 +49,7 @@ class PackedKvRows:
     or 16-bit integers, or 1 for 8-bit codes with a scale for each position and head. `has_signed_keys` says that the
     instruction set stores 8-bit keys without their offset.
 
-    With an `indexer`, keys and values lie position by position, and the entries include the indexer's keys.
+    With an `indexer`, keys and values are stored by position instead of in panels, and so are the indexer's keys.
     """
 
     def __init__(
@@ -65,10 +65,12 @@ class PackedKvRows:
     ) -> None:
         self.length = length
         self._columns = columns
-        self._unit_positions = indexer.block_tokens if indexer else columns
+        self._unit_positions = indexer.block_tokens if indexer else columns  # the positions that are copied together
         self._saved_unit_positions = indexer.block_tokens if indexer else SAVED_COLUMNS
         self._needs_panel_conversion = not indexer and columns != SAVED_COLUMNS
         self._lacks_key_offset = has_signed_keys and number_bytes == 1 and not indexer
+
+        # One allocation holds all keys, then all values, their scales, and the indexer's keys.
         key_bytes = slots * length * number_bytes * sum(layer.kv_heads * layer.head_dim for layer in layers)
         kv_bytes = slots * length * kv_bytes_per_token(layers, number_bytes)
         index_dtype = np.dtype(f"u{max(2, number_bytes)}")
@@ -80,41 +82,43 @@ class PackedKvRows:
         self.description = step_library.KvCache(
             base_address, base_address + key_bytes, scales_address, slots, length, number_bytes
         )
+
+        # Views of that memory, for copying ranges of positions.
         keys, values, scales = np.split(np.frombuffer(self._memory, "B", kv_bytes), [key_bytes, 2 * key_bytes])
-        keys, values = (part.view(f"u{number_bytes}").reshape(slots, -1) for part in (keys, values))
-        parts: list[np.ndarray] = []  # each [slots, stripes, length, ...]
+        keys, values = (array.view(f"u{number_bytes}").reshape(slots, -1) for array in (keys, values))
+        arrays: list[np.ndarray] = []  # each [slots, stripes, length, ...]
         for head_dim, same_dim_layers in groupby(layers, lambda layer: layer.head_dim):
             view, keys = np.split(keys, [sum(layer.kv_heads for layer in same_dim_layers) * length * head_dim], axis=1)
-            parts.append(view.reshape(slots, -1, length, head_dim))
-        self._key_part_count = sum(1 for part in parts if part.size)
+            arrays.append(view.reshape(slots, -1, length, head_dim))
+        self._key_array_count = sum(1 for array in arrays if array.size)
         value_stripe = layers[0].head_dim if indexer else columns
-        parts += [values.reshape(slots, -1, length, value_stripe), scales.view("f4").reshape(slots, -1, length)]
+        arrays += [values.reshape(slots, -1, length, value_stripe), scales.view("f4").reshape(slots, -1, length)]
         if indexer:
             index_memory = np.frombuffer(self._memory, np.uint8, index_bytes, offset=kv_bytes)
             raw_keys, block_keys = saved.split_arrays(index_memory, [(shape, index_dtype) for shape in index_shapes])
             self.description.raw_index_keys = raw_keys.ctypes.data
             self.description.block_keys = block_keys.ctypes.data
-            parts += [raw_keys, block_keys]
-        self._parts = [part for part in parts if part.size]
-        self._committed = [0] * slots
+            arrays += [raw_keys, block_keys]
+        self._arrays = [array for array in arrays if array.size]
+        self._committed_positions = [0] * slots
 
     def commit_memory(self, slot: int, end: int) -> None:
         """Commit the memory of a slot's positions before `end`. Raises MemoryError.
 
         On a system with `MUST_COMMIT`, no position may be touched before that.
         """
-        if (committed_positions := self._committed[slot]) < min(end, self.length):
-            end = min(end + -end % _COMMITTED_AT_ONCE, self.length)
-            for part in self._parts:
-                slot_offset = part[slot].ctypes.data - address_of(self._memory)
-                stripe_bytes, position_bytes = part.strides[1:3]
-                for stripe_offset in range(slot_offset, slot_offset + part[slot].nbytes, stripe_bytes):
+        if (committed_positions := self._committed_positions[slot]) < min(end, self.length):
+            end = min(end + -end % _POSITIONS_PER_COMMIT, self.length)
+            for array in self._arrays:
+                slot_offset = array[slot].ctypes.data - address_of(self._memory)
+                stripe_bytes, position_bytes = array.strides[1:3]
+                for stripe_offset in range(slot_offset, slot_offset + array[slot].nbytes, stripe_bytes):
                     commit(
                         self._memory,
                         stripe_offset + committed_positions * position_bytes,
                         (end - committed_positions) * position_bytes,
                     )
-            self._committed[slot] = end
+            self._committed_positions[slot] = end
 
     def views(self, slot: int, start: int, end: int) -> list[np.ndarray]:
         """Return views of the positions [start, end), which run along the second axis.
@@ -125,7 +129,7 @@ class PackedKvRows:
         if MUST_COMMIT:
             self.commit_memory(slot, end)
         spans = self._list_spans(start, end, self._unit_positions)
-        return [part[slot, :, span.start : span.stop] for span in spans for part in self._parts]
+        return [array[slot, :, span.start : span.stop] for span in spans for array in self._arrays]
 
     def save(self, slot: int, start: int, end: int) -> Bytes:
         """Copy KV entries in the order of their positions, which is independent of `length`. Raises MemoryError."""
@@ -146,50 +150,52 @@ class PackedKvRows:
 
     def saved_bytes(self, start: int, end: int) -> int:
         count = _count_padded(start, end, self._saved_unit_positions)
-        return count * sum(part[0, :, 0].nbytes for part in self._parts)
+        return count * sum(array[0, :, 0].nbytes for array in self._arrays)
 
     def free(self, slot: int, keep: int = 0) -> None:
         """Free the pages after the first `keep` positions. A page that holds a kept position or another slot stays."""
         kept_positions = _count_padded(0, keep, self._unit_positions)
-        self._committed[slot] = min(self._committed[slot], kept_positions)
-        for part in self._parts:
-            rows = part[slot]
-            kept_bytes = kept_positions * part.strides[2]
+        self._committed_positions[slot] = min(self._committed_positions[slot], kept_positions)
+        for array in self._arrays:
+            rows = array[slot]
+            kept_bytes = kept_positions * array.strides[2]
             slot_offset = rows.ctypes.data - address_of(self._memory)
             run_bytes = rows[0].nbytes if keep else rows.nbytes
             for run_offset in range(slot_offset, slot_offset + rows.nbytes, run_bytes):
                 decommit(self._memory, run_offset + kept_bytes, run_bytes - kept_bytes)
 
     def _list_spans(self, start: int, end: int, unit_positions: int) -> list[range]:
-        """Return where the positions [start, end) lie, in whole units. There are two spans if a ring buffer wraps."""
+        """Return the index ranges of the positions [start, end), in whole units. A ring that wraps gives two ranges."""
         first = (start - start % unit_positions) % self.length
         stop = first + _count_padded(start, end, unit_positions)
         return [range(first, stop)] if stop <= self.length else [range(first, self.length), range(stop - self.length)]
 
     def _split_saved(self, data: Bytes, start: int, end: int) -> list[np.ndarray]:
-        """Return the saved bytes of each part. Raises ValueError unless `data` has the size for these positions."""
+        """Return the saved bytes of each array. Raises ValueError unless `data` has the size for these positions."""
         count = _count_padded(start, end, self._saved_unit_positions)
-        return saved.split_arrays(data, [((part.shape[1], count, *part.shape[3:]), part.dtype) for part in self._parts])
+        return saved.split_arrays(
+            data, [((array.shape[1], count, *array.shape[3:]), array.dtype) for array in self._arrays]
+        )
 
     def _toggle_key_offset(self, data: Bytes, start: int, end: int) -> None:
-        for keys in self._split_saved(data, start, end)[: self._key_part_count]:
+        for keys in self._split_saved(data, start, end)[: self._key_array_count]:
             keys ^= _KEY_OFFSET
 
     def _pair_views(self, data: Bytes, slot: int, start: int, end: int, saved_end: int) -> ViewPairs:
-        """Pair the memory of the positions [start, end) with their bytes in `data`, which go on until `saved_end`."""
+        """Pair the memory of the positions [start, end) with their bytes in `data`, which extends to `saved_end`."""
         if MUST_COMMIT:
             self.commit_memory(slot, end)
         copies = self._split_saved(data, start, saved_end)
         pairs: ViewPairs = []
         offset = 0
         for span in filter(None, self._list_spans(start, end, self._saved_unit_positions)):
-            for index, (part, copy) in enumerate(zip(self._parts, copies, strict=True)):
-                if self._needs_panel_conversion and index < self._key_part_count:
-                    pairs += self._pair_keys(part[slot], span, copy, offset)
-                elif self._needs_panel_conversion and index == self._key_part_count:
-                    pairs += self._pair_values(part[slot], span, copy, offset)
+            for index, (array, copy) in enumerate(zip(self._arrays, copies, strict=True)):
+                if self._needs_panel_conversion and index < self._key_array_count:
+                    pairs += self._pair_keys(array[slot], span, copy, offset)
+                elif self._needs_panel_conversion and index == self._key_array_count:
+                    pairs += self._pair_values(array[slot], span, copy, offset)
                 else:
-                    pairs.append((part[slot, :, span.start : span.stop], copy[:, offset : offset + len(span)]))
+                    pairs.append((array[slot, :, span.start : span.stop], copy[:, offset : offset + len(span)]))
             offset += len(span)
         return pairs
 

@@ -1,9 +1,9 @@
 """Converts saved KV entries and states between the pipeline stages' separate parts and the whole target's format.
 
-The prefix cache offloads (*saves*) them to host memory or disk. A *cut* is the range of layers of each pipeline stage,
-and a *share* is what one stage has saved: a header and an array of bytes.
+The prefix cache offloads (*saves*) them to host memory or disk. A `Saved` is a header and an array of bytes. A *shard*
+is the `Saved` of one pipeline stage.
 
-The bytes that `rows`, `states` and `rings` save are a series of *sections*, such as all keys and then all values.
+The saved bytes are a series of *sections*, such as all keys and then all values.
 Within a section, the layers follow each other. So a section of the whole target is that section of each pipeline stage
 in turn:
 
@@ -11,7 +11,7 @@ in turn:
     stage 1    | keys 2   | values 2   |
     whole      | keys 0 1 2 | values 0 1 2 |
 
-Saved prefixes thus have one format whatever the cut, and a pipeline stage needs to know nothing about it.
+Saved prefixes thus have one format, however the layers are divided among the stages.
 """
 
 from collections.abc import Sequence
@@ -29,7 +29,7 @@ _TOKEN_BYTES = 4
 
 
 class SavedLayers:
-    """The sections of each pipeline stage of one cut, in the order of the layers.
+    """Joins and splits the shards of the pipeline stages whose layers are `stage_layers`.
 
     `layout` and `window` come from the whole target's `ModelDescription`. `number_bytes` is the size of one
     element of the KV cache. With `is_state`, the methods take a recurrent state or a sliding window instead of KV
@@ -37,28 +37,28 @@ class SavedLayers:
     """
 
     def __init__(
-        self, config: DecoderConfig, cut: Sequence[range], layout: str, number_bytes: int, window: int
+        self, config: DecoderConfig, stage_layers: Sequence[range], layout: str, number_bytes: int, window: int
     ) -> None:
         self.layout = layout
-        self._stages = [slice_config(config, layers) for layers in cut]
+        self._stages = [slice_config(config, layers) for layers in stage_layers]
         self._number_bytes = number_bytes
         self._window = window
 
-    def join(self, shares: Sequence[Saved], *, is_state: bool) -> Saved:
-        """Return what the whole target would have saved. It gets the last share's header.
+    def join(self, shards: Sequence[Saved], *, is_state: bool) -> Saved:
+        """Return what the whole target would have saved. It gets the last shard's header.
 
-        Raises ValueError unless `fits` holds for each share.
+        Raises ValueError unless `fits` holds for each shard.
         """
-        sizes = self._list_sizes(shares[-1], is_state)
-        sections = [saved.split(data, stage_sizes) for (_, data), stage_sizes in zip(shares, sizes, strict=True)]
+        sizes = self._list_sizes(shards[-1], is_state)
+        sections = [saved.split(data, stage_sizes) for (_, data), stage_sizes in zip(shards, sizes, strict=True)]
         ordered_parts = [part for section in zip(*sections, strict=True) for part in section]
-        return [shares[-1][0], saved.concatenate(ordered_parts)]
+        return [shards[-1][0], saved.concatenate(ordered_parts)]
 
-    def fits(self, index: int, share: Saved, last_share: Saved, *, is_state: bool) -> bool:
-        """Return whether the pipeline stage `index` may have saved `share` when the last stage saved `last_share`."""
-        if len(share) != len(last_share) or not np.array_equal(share[0], last_share[0]):
+    def fits(self, index: int, shard: Saved, last_shard: Saved, *, is_state: bool) -> bool:
+        """Return whether the shard of stage `index` has the header and the size that the last stage's shard implies."""
+        if len(shard) != len(last_shard) or not np.array_equal(shard[0], last_shard[0]):
             return False
-        return share[1].nbytes == sum(self._list_sizes(last_share, is_state)[index])
+        return shard[1].nbytes == sum(self._list_sizes(last_shard, is_state)[index])
 
     def split(self, whole: Saved, *, is_state: bool) -> list[Saved]:
         """Return what each pipeline stage would have saved. Raises ValueError unless this target has saved `whole`."""
@@ -97,18 +97,18 @@ class SavedLayers:
 
 def _list_state_sizes(stage: DecoderConfig, state_position: int, position: int) -> list[int]:
     """Return the bytes of the states, of the inputs of each position that is saved with them, and of the n-grams."""
-    net = stage.delta_net
-    if net is None:
+    delta_net = stage.delta_net
+    if delta_net is None:
         raise ValueError("a state was saved, which this model does not have")
 
-    def count_rows(reach: int) -> int:
-        return position - max(0, state_position - reach)
+    def count_rows(history_positions: int) -> int:
+        return position - max(0, state_position - history_positions)
 
-    layer_count = len(net.layers)
-    state_bytes = _FLOAT_BYTES * layer_count * net.value_heads * net.key_dim * net.value_dim
-    input_bytes = _FLOAT_BYTES * layer_count * (net.channels + 2 * net.value_heads)
+    layer_count = len(delta_net.layers)
+    state_bytes = _FLOAT_BYTES * layer_count * delta_net.value_heads * delta_net.key_dim * delta_net.value_dim
+    input_bytes = _FLOAT_BYTES * layer_count * (delta_net.channels + 2 * delta_net.value_heads)
     ngram_bytes = 0
     if ngrams := stage.ngrams:  # only one layer has them
         ngram_bytes = _FLOAT_BYTES * stage.residual_width * count_rows(ngrams.ring_rows - MAX_REPLAY_TOKENS)
         ngram_bytes += _TOKEN_BYTES * count_rows(ngrams.ring_tokens - MAX_REPLAY_TOKENS)
-    return [state_bytes, *[input_bytes] * count_rows(net.convolution - 1), ngram_bytes]
+    return [state_bytes, *[input_bytes] * count_rows(delta_net.convolution - 1), ngram_bytes]

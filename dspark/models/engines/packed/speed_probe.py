@@ -1,4 +1,4 @@
-"""Measures how fast this machine multiplies packed weights. It needs no model, so it can precede a download."""
+"""Measures the matmul speed of dspark's CPU kernels on this machine. It needs no model, so no download either."""
 
 import math
 import time
@@ -12,7 +12,7 @@ from dspark.system import anonymous_memory
 
 _INPUTS = 2048
 _OUTPUTS_PER_THREAD = 1024
-"""The size at which a matmul takes about a millisecond, so that some run undisturbed while a drafter loads."""
+"""The size at which a matmul takes about a millisecond, so that some finish undisturbed on a busy machine."""
 _ROWS = 48
 """The usual number of tokens in a prompt's micro-batch."""
 _DURATION_S = 0.3
@@ -33,7 +33,7 @@ def make_probe_weights(outputs: int, inputs: int) -> StoredTensor:
 
 
 def measure_products_per_s(threads: int) -> float:
-    """Return the rate of the fastest of several matmuls, which a short burst of other work does not lower."""
+    """Return the multiply-adds per second of the fastest of several matmuls, so that a burst of load does not count."""
     outputs = _OUTPUTS_PER_THREAD * threads
     panels = Panels({"probe": make_probe_weights(outputs, _INPUTS)})
     matrix = panels.matrix("probe", narrow=True)

@@ -55,7 +55,7 @@ class PackedStage(PackedTarget):
 
     @property
     def input_width(self) -> int:
-        """The width of a row of `residual`. The first pipeline stage takes embeddings, which are a single stream."""
+        """The width of this stage's input. The first stage takes embeddings, not several residual streams."""
         return self.config.residual_width if self.layers.start else self.config.hidden_size
 
     def embed(self, cache: PackedCache, segments: Sequence[Segment]) -> np.ndarray:

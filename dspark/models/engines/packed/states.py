@@ -4,8 +4,8 @@ A state cannot forget a rejected draft. So it lags behind its sequence, and ring
 tokens, which the next pass replays (`dspark.models.rollback`). `native/step/layers/delta_net.h` and
 `layers/ngram_embedding.h` read this memory.
 
-A state lies in *panels*, which interleave as many `columns` as the instruction set computes at once. The prefix cache
-saves it in panels of `SAVED_COLUMNS`, so that any processor can restore it.
+A state is stored in *panels*, which interleave as many `columns` as the instruction set computes at once. The prefix
+cache saves it in panels of `SAVED_COLUMNS`, so that any processor can restore it.
 """
 
 import numpy as np
@@ -21,22 +21,24 @@ from dspark.system import Memory, anonymous_memory, decommit
 
 
 class PackedStates:
-    """The recurrent states of all slots, whose addresses are written to `into`. A slot takes memory on first use."""
+    """The recurrent states of all slots, whose addresses go into `c_cache`. A slot takes memory on first use."""
 
-    def __init__(self, config: DecoderConfig, slots: int, into: KvCache, columns: int) -> None:
-        net = config.delta_net
-        assert net is not None
+    def __init__(self, config: DecoderConfig, slots: int, c_cache: KvCache, columns: int) -> None:
+        delta_net = config.delta_net
+        assert delta_net is not None
         self.tracker = RollbackTracker(slots)
         self._slots = slots
         self._columns = columns
-        self._key_dim = net.key_dim
-        self._memories: list[Memory] = []
-        layers = len(net.layers)
-        self._states = self._allocate(layers * net.value_heads * net.key_dim * net.value_dim, huge=True)
-        into.delta_ring_rows = MAX_REPLAY_TOKENS + net.convolution - 1
-        inputs = self._allocate_ring(into.delta_ring_rows, layers * (net.channels + 2 * net.value_heads))
-        into.delta_states = self._states.ctypes.data
-        into.delta_inputs = inputs.ctypes.data
+        self._key_dim = delta_net.key_dim
+        self._allocations: list[Memory] = []
+        layers = len(delta_net.layers)
+        self._states = self._allocate(
+            layers * delta_net.value_heads * delta_net.key_dim * delta_net.value_dim, huge=True
+        )
+        c_cache.delta_ring_rows = MAX_REPLAY_TOKENS + delta_net.convolution - 1
+        inputs = self._allocate_ring(c_cache.delta_ring_rows, layers * (delta_net.channels + 2 * delta_net.value_heads))
+        c_cache.delta_states = self._states.ctypes.data
+        c_cache.delta_inputs = inputs.ctypes.data
         # Each ring is [slots, rows, ...], and stores a position in the row position % rows. It holds the positions that
         # a segment may have to replay, and the earlier positions that a convolution or the n-gram hash reads.
         self._rings = [inputs]
@@ -44,8 +46,8 @@ class PackedStates:
         if ngrams := config.ngrams:
             self.ngram_context = NgramContext(ngrams, slots)
             ngram_inputs = self._allocate_ring(ngrams.ring_rows, config.residual_width)
-            into.ngram_inputs = ngram_inputs.ctypes.data
-            into.ngram_ring_rows = ngrams.ring_rows
+            c_cache.ngram_inputs = ngram_inputs.ctypes.data
+            c_cache.ngram_ring_rows = ngrams.ring_rows
             self._rings += [ngram_inputs, self.ngram_context.rings]
 
     def save(self, slot: int, position: int) -> Saved:
@@ -75,11 +77,12 @@ class PackedStates:
         self.tracker.reset(slot, state_position, position)
 
     def free(self, slot: int) -> None:
-        for memory in self._memories:
+        for memory in self._allocations:
             slot_bytes = len(memory) // self._slots
             decommit(memory, slot * slot_bytes, slot_bytes)
 
     def _pair_states(self, slot: int, saved_states: np.ndarray) -> ViewPairs:
+        """Return matching views of a slot's states and of `saved_states`, for a copy in either direction."""
         if self._columns == SAVED_COLUMNS or not saved_states.size:
             return [(self._states[slot], saved_states)]
         run_columns = min(self._columns, SAVED_COLUMNS)
@@ -92,7 +95,7 @@ class PackedStates:
         if not slot_floats:  # a pipeline stage may have no recurrent layer
             return np.empty((self._slots, 0), np.float32)
         memory = anonymous_memory(4 * self._slots * slot_floats, huge=huge)
-        self._memories.append(memory)
+        self._allocations.append(memory)
         return np.frombuffer(memory, np.float32).reshape(self._slots, -1)
 
     def _allocate_ring(self, rows: int, width: int) -> np.ndarray:

@@ -34,19 +34,21 @@ from dspark.models.segments import Segment
 from dspark.models.shapes import check_target
 from dspark.native.step_library import INSTRUCTIONS, PANEL_COLUMNS
 
-_PROJECTIONS = frozenset({"q", "k", "v", "out", "gate", "up", "down", "attention_gate", "qkv", "z", "mixer", "ngrams"})
+_INT8_PROJECTIONS = frozenset(
+    {"q", "k", "v", "out", "gate", "up", "down", "attention_gate", "qkv", "z", "mixer", "ngrams"}
+)
 """The projections that may have 8-bit activations. Sparse attention's indexer is left out.
 
 Its rounding would change which positions a token attends to.
 """
 
 
-def _narrow_products(head: StoredTensor) -> frozenset[str]:
+def _list_int8_matrices(head: StoredTensor) -> frozenset[str]:
     """Return the matrices whose activations have 8 bits.
 
-    The LM head causes a third of the resulting error in the logits, which matters only with weights as precise as Q8_0.
+    A Q8_0 LM head keeps 16 bits. It would cause a third of the logits' error, which only such precise weights reveal.
     """
-    return _PROJECTIONS if packed_kind(head) == gguf.GGMLQuantizationType.Q8_0 else _PROJECTIONS | {"head"}
+    return _INT8_PROJECTIONS if packed_kind(head) == gguf.GGMLQuantizationType.Q8_0 else _INT8_PROJECTIONS | {"head"}
 
 
 class PackedTarget:
@@ -55,11 +57,11 @@ class PackedTarget:
     Args:
         stored: the tensors, by their Hugging Face names.
         instructions: one of `step_library.usable_instructions()`.
-        narrow: use 8-bit activations with quantised weights, which moves logits by about 3 percent instead of 0.1.
+        narrow: use 8-bit activations with quantised weights. The logits' error is then about 3 % instead of 0.1 %.
         threads: the threads of a pass, by default `step_library.threads()`.
         kv_bytes: the size of one element of the KV cache.
-        int16_kv: keep keys and values of two bytes in integers instead of fp16. A model with an indexer cannot.
-        share: the part that this rank holds and computes. `config` and the logits then cover only that part.
+        int16_kv: store two-byte keys and values as integers instead of fp16. Block-sparse attention does not allow it.
+        share: this rank's tensor-parallel shard. `self.config` and the logits then cover only that shard.
         ngram_table: the source's table, which a config with `ngrams` needs.
         layers: the only layers to pack, for the subclass `PackedStage`. `config` then describes only these layers.
         memory: memory for the packed weights, if it was allocated in advance.
@@ -98,7 +100,7 @@ class PackedTarget:
         head = embedding if config.tied_embeddings else "lm_head.weight"
         if config.tied_embeddings:  # some checkpoints have a second copy, for which memory would be faulted in
             stored = {name: tensor for name, tensor in stored.items() if name != "lm_head.weight"}
-        narrow_products = _narrow_products(stored[head]) if narrow else frozenset()
+        int8_matrices = _list_int8_matrices(stored[head]) if narrow else frozenset()
         if layers is not None:
             stored = layer_ranges.slice_tensors(config, layers, stored)
             config = layer_ranges.slice_config(config, layers)
@@ -109,7 +111,7 @@ class PackedTarget:
             CheckpointTensorNames("model.layers.", embedding, "model.norm.weight", head),
             positions=positions,
             rings=self.description.window > 0,
-            narrow=narrow_products,
+            narrow=int8_matrices,
             instructions=instructions,
             threads=threads,
             share=share,
@@ -174,19 +176,19 @@ class PackedTarget:
         self._network.thread_tuner = tuner
 
     def read_weights(self) -> int:
-        """Read the weights that a pass of one token reads, without computing, and return their size in bytes."""
+        """Benchmark reading the weights of a one-token pass, without computing. Return their bytes."""
         return self._network.read_weights()
 
     def only_multiply(self, rows: int) -> int:
-        """Do the multiplications of a pass of `rows` tokens, without reading weights, and return their number."""
+        """Benchmark the multiplications of a pass of `rows` tokens, without reading weights. Return their number."""
         return self._network.only_multiply(rows)
 
     def read_bytes(self, size: int) -> None:
-        """Read `size` bytes of the weights, without computing."""
+        """Benchmark reading `size` bytes of the weights, without computing."""
         self._network.read_bytes(size)
 
     def multiply(self, count: int, *, in_floats: bool) -> None:
-        """Do `count` products of floats or of bytes, without reading memory."""
+        """Benchmark `count` multiplications of floats or of bytes, without reading memory."""
         self._network.multiply(count, in_floats=in_floats)
 
     def dense_weight_bytes(self) -> int:
@@ -217,17 +219,21 @@ class PackedTarget:
         self, cache: PackedCache, passes: list[list[Segment]], taps: Sequence[int], logit_rows: Sequence[int] | None
     ) -> PassResult:
         """Run several passes, and join their results. Each result is copied, since the next pass overwrites it."""
-        pass_bounds = list(accumulate((sum(len(one.tokens) for one in segments) for segments in passes), initial=0))
+        pass_bounds = list(
+            accumulate((sum(len(segment.tokens) for segment in segments) for segments in passes), initial=0)
+        )
         logit_indices = np.arange(pass_bounds[-1]) if logit_rows is None else np.array(logit_rows, np.int64)
         if not ((logit_indices >= 0) & (logit_indices < pass_bounds[-1])).all():
             raise ValueError(f"logits are asked of a row outside the {pass_bounds[-1]} of the pass")
         pass_outputs = []
         logit_orders = []
-        for segments, (first, end) in zip(passes, pairwise(pass_bounds), strict=True):
-            logit_orders.append(np.flatnonzero((logit_indices >= first) & (logit_indices < end)))
-            rows = (logit_indices[logit_orders[-1]] - first).tolist()
-            one = self._network.run(cache, segments, tap_layers=taps, logit_rows=rows, with_argmax=True)
-            pass_outputs.append((one.logits.copy(), one.taps.copy(), one.hidden.copy(), np.array(one.best, np.int64)))
+        for segments, (start, end) in zip(passes, pairwise(pass_bounds), strict=True):
+            logit_orders.append(np.flatnonzero((logit_indices >= start) & (logit_indices < end)))
+            rows = (logit_indices[logit_orders[-1]] - start).tolist()
+            result = self._network.run(cache, segments, tap_layers=taps, logit_rows=rows, with_argmax=True)
+            pass_outputs.append(
+                (result.logits.copy(), result.taps.copy(), result.hidden.copy(), np.array(result.best, np.int64))
+            )
         logits, all_taps, hidden, argmax_ids = map(np.concatenate, zip(*pass_outputs, strict=True))
         order = np.argsort(np.concatenate(logit_orders))
         hidden = hidden[order]

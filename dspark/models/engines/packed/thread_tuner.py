@@ -24,9 +24,9 @@ MIN_LARGE_BATCH_TOKENS = 64
 """Smaller batches stay on the fast cores, since they are nearly memory-bound and synchronise their threads often."""
 MIN_SPEEDUP = 1.05
 """The speed-up for which the efficiency cores are worth their power."""
-KEPT_TRIALS = 3
+RECENT_TRIALS = 3
 """The number of latest trials whose median decides, so that one disturbed pass does not."""
-KEPT_PASSES = 8
+RECENT_PASSES = 8
 """The number of latest passes among which a trial looks for a pass of a similar shape."""
 TRIAL_BACKOFF = 4
 """The factor by which the interval between trials grows whenever a trial confirms the choice."""
@@ -62,8 +62,8 @@ class ThreadTuner:
         self._all_threads = all_threads
         self._clock = clock
         self.chosen_threads = all_threads
-        self._passes: deque[_TimedPass] = deque(maxlen=KEPT_PASSES)  # since the last trial, newest first
-        self._speedups: deque[float] = deque(maxlen=KEPT_TRIALS)  # of all threads over the fast ones
+        self._passes: deque[_TimedPass] = deque(maxlen=RECENT_PASSES)  # since the last trial, newest first
+        self._speedups: deque[float] = deque(maxlen=RECENT_TRIALS)  # of all threads over the fast ones
         self._trial_interval_passes = 1
         self._passes_since_trial = 0
 
@@ -101,10 +101,10 @@ class ThreadTuner:
         self._speedups.append(speedup)
         median_speedup = median(self._speedups)
         threads = self._threads_for(median_speedup)
-        is_news = threads != self.chosen_threads or len(self._speedups) == 1
+        is_new_choice = threads != self.chosen_threads or len(self._speedups) == 1
         self.chosen_threads = threads
         logger.log(
-            logging.INFO if is_news else logging.DEBUG,
+            logging.INFO if is_new_choice else logging.DEBUG,
             "large batches use %d of %d cores: with the efficiency cores they ran %.2f times as fast as without",
             threads,
             self._all_threads,

@@ -1,4 +1,7 @@
-"""The memory for a model's packed weights, which another core can clear while the server still imports its modules."""
+"""Allocates the memory for the packed (CPU) engine's weights, and faults it in while the server imports its modules.
+
+The operating system *clears* (zeroes) each page on first use, which can take longer than loading the weights into it.
+"""
 
 import mmap
 import threading
@@ -11,7 +14,7 @@ from dspark.process.memory import huge_pages
 from dspark.system import address_of, anonymous_memory
 
 _STEP_BYTES = 8 * huge_pages.SIZE
-"""The memory that is cleared without Python's lock, which a busy main thread may keep for 5 ms."""
+"""The bytes that one numpy call touches. After each call, the thread may wait 5 ms to get the GIL back."""
 
 
 class WeightMemory:
@@ -26,24 +29,24 @@ class WeightMemory:
         numa.spread(native, start, size_bytes + huge_pages.SIZE)
         self.base = start + -start % huge_pages.SIZE
         self._cleared_bytes = 0
-        self._is_taken = False
-        self._clearing = threading.Lock()
+        self._should_stop = False
+        self._clearing_lock = threading.Lock()
 
     def begin_clearing(self) -> None:
-        """Let the kernel clear the pages now, from front to back. That can take longer than filling them."""
+        """Start a thread that touches the pages from front to back."""
         with suppress(RuntimeError):  # no further thread can be started
             threading.Thread(target=self._clear, name="dspark-clear", daemon=True).start()
 
     def end_clearing(self) -> int:
-        """Return how many bytes from `base` on are cleared. Call this before the first write."""
-        self._is_taken = True
-        with self._clearing:
+        """Stop that thread, and return how many bytes from `base` on are cleared. Call this before the first write."""
+        self._should_stop = True
+        with self._clearing_lock:
             return self._cleared_bytes
 
     def _clear(self) -> None:
-        # `huge_pages.Populator` would hold the lock of the address space, for which every import waits.
+        # `huge_pages.Populator` would hold the kernel's mmap lock, which would block every import.
         weights = np.frombuffer(self.mapping, np.uint8)[self.base - address_of(self.mapping) :]
-        with self._clearing:
-            while not self._is_taken and (end := self._cleared_bytes + _STEP_BYTES) <= self.size_bytes:
+        with self._clearing_lock:
+            while not self._should_stop and (end := self._cleared_bytes + _STEP_BYTES) <= self.size_bytes:
                 weights[self._cleared_bytes : end : mmap.PAGESIZE] = 0
                 self._cleared_bytes = end

@@ -4,8 +4,8 @@ To *pack* a matrix is to reorder it into *panels*: groups of outputs that are in
 (`dspark/native/step/matmul/weight_layout.h`). The matrix keeps the quantisation of its file, unless its
 `StoredTensor.packed_kind` names another format. Packing is about as quick as reading, so nothing is cached on disk.
 
-A file is packed in pieces, so that the weights are never in memory twice. A piece is a whole expert if that is larger
-and must be converted or copied first. The disk reads ahead meanwhile, and each piece's mapped pages are then released.
+A file is packed in pieces, and each piece's mapped pages are then released, so that the weights are never in memory
+twice. The disk reads ahead meanwhile. An MoE expert that must be converted or copied first is never split into pieces.
 """
 
 import math
@@ -17,7 +17,7 @@ import numpy as np
 
 from dspark.models.config import ModelConfigError
 from dspark.models.engines.packed.arm_timing import DOTPROD, I8MM, choose_arm_instructions
-from dspark.models.engines.packed.quantize import rows_in
+from dspark.models.engines.packed.quantize import convert_rows
 from dspark.models.engines.packed.weight_memory import WeightMemory
 from dspark.models.files.mapped_pages import read_once
 from dspark.models.files.stored_tensor import NewerFormat, StackedTensors, StoredTensor, block_sizes, format_name
@@ -31,20 +31,20 @@ _CACHE_LINE_BYTES = 64
 _PIECE_BYTES = 1 << 23
 """The approximate bytes of a matrix that are packed at a time."""
 _MAX_POPULATING_THREADS = 3
-"""The threads that fault in memory beside the packer's caller. Together they cover the huge pages of one piece."""
+"""The most extra threads that fault in memory. With the calling thread, they cover the huge pages of one piece."""
 _Q2_0_MERGED = 255
 """The C packer's format id for Q2_0 whose neighbouring blocks have equal scales, so that one scale serves both."""
 
 type _ScratchUser = step_library.PassArgs | step_library.MatmulArgs | step_library.MoeArgs | step_library.EncoderArgs
 
 
-def in_pairs(values: np.ndarray, head_dim: int, rotated: int = 0) -> np.ndarray:
+def interleave_rope_pairs(values: np.ndarray, head_dim: int, rotary_dim: int = 0) -> np.ndarray:
     """Reorder the heads along the first axis so that the elements which RoPE rotates together are adjacent.
 
-    `rotated` is the number of leading elements of a head that are rotated, by default all.
+    `rotary_dim` is the number of leading elements of a head that are rotated, by default all.
     """
     order = np.arange(len(values)).reshape(-1, head_dim)
-    half = (rotated or head_dim) // 2
+    half = (rotary_dim or head_dim) // 2
     order[:, : 2 * half] = order[:, :1] + np.arange(2 * half).reshape(2, half).T.reshape(-1)
     return values[order.reshape(-1)]
 
@@ -63,11 +63,11 @@ class AlignedBuffer:
             self.array, self.address = np.frombuffer(memory, self.array.dtype), address_of(memory)
         return self.array[:size]
 
-    def lend(self, work: _ScratchUser, size: int) -> None:
-        """Make this buffer the scratch memory in the C arguments `work`, with `size` bytes."""
+    def lend(self, kernel_args: _ScratchUser, size: int) -> None:
+        """Grow this buffer to `size` bytes, and make it the scratch memory in `kernel_args`."""
         self.take(size)
-        work.scratch = self.address
-        work.scratch_bytes = size
+        kernel_args.scratch = self.address
+        kernel_args.scratch_bytes = size
 
 
 class Panels:
@@ -84,10 +84,10 @@ class Panels:
         assert native is not None
         self.native = native
         self._stored = dict(stored)
-        self.code = step_library.INSTRUCTIONS.index(instructions or best_instructions())
+        self.code = step_library.INSTRUCTIONS.index(instructions or best_instructions())  # the C code's id of the set
         self._offsets: dict[str, int] = {}
-        self._factors: list[np.ndarray] = []
-        size = 0
+        self._output_scales: list[np.ndarray] = []
+        needed_bytes = 0
         for name, tensor in stored.items():
             if len(tensor.shape) != 2:
                 continue
@@ -96,19 +96,19 @@ class Panels:
                 raise ModelConfigError(
                     f"{name} is stored in GGUF format {tensor.kind}, which is not supported: use a Q8_0 or Q4_K_M file"
                 )
-            size += matrix_bytes + -matrix_bytes % _CACHE_LINE_BYTES
+            needed_bytes += matrix_bytes + -matrix_bytes % _CACHE_LINE_BYTES
         self.size = 0
         """The bytes that are packed so far. Q2_0 may leave the end of the memory unused, which then takes no pages."""
         cleared_bytes = memory.end_clearing() if memory else 0
-        if memory is None or memory.size_bytes < size:
+        if memory is None or memory.size_bytes < needed_bytes:
             if memory is not None:
                 decommit(memory.mapping, 0, len(memory.mapping))
-            memory = WeightMemory(size)
+            memory = WeightMemory(needed_bytes)
             cleared_bytes = 0
         self.memory = memory.mapping
         self.base = memory.base
-        self._is_written_ahead = cleared_bytes > 0
-        self._populator = self._start_populator(cleared_bytes, size)
+        self._was_cleared_ahead = cleared_bytes > 0
+        self._populator = self._start_populator(cleared_bytes, needed_bytes)
 
     def _start_populator(self, cleared_bytes: int, size_bytes: int) -> huge_pages.Populator | None:
         """Start to fault in the rest of the memory, unless the packer would do that as quickly by itself."""
@@ -123,33 +123,33 @@ class Panels:
         self._stored = {}
         if self._populator is not None:
             self._populator.stop()
-        if self._populator is not None or self._is_written_ahead:  # either may reach the end that Q2_0 leaves unused
+        if self._populator is not None or self._was_cleared_ahead:  # either may reach the end that Q2_0 leaves unused
             unused_offset = self.base - address_of(self.memory) + self.size + -self.size % _HUGE_PAGE_BYTES
             decommit(self.memory, unused_offset, len(self.memory) - unused_offset)
 
-    def matrix(self, name: str, heads: int = 0, narrow: bool = False, rotated: int = 0) -> step_library.Matrix:
+    def matrix(self, name: str, heads: int = 0, narrow: bool = False, rotary_dim: int = 0) -> step_library.Matrix:
         """Pack one matrix.
 
-        `heads` is its number of RoPE heads, which are reordered by `in_pairs` if need be. With `narrow`, its
-        activations may have 8 bits. `rotated` is the number of elements of a head that RoPE rotates, or 0 for all.
+        `heads` is its number of RoPE heads, whose rows are interleaved in pairs unless the file has done so.
+        `rotary_dim` is as in `interleave_rope_pairs`. With `narrow`, the matrix's activations may have 8 bits.
         """
         tensor = self._stored[name]
         kind = packed_kind(tensor)
         offset = self._offsets.setdefault(name, self.size)
         matrix = step_library.Matrix(self.base + offset, int8_activations=narrow, in_features=tensor.shape[1])
         if tensor.factors is not None and kind == tensor.kind:  # in another format they are part of the values
-            self._factors.append(tensor.factors[:: step_library.BLOCK].copy())
-            matrix.output_scales = self._factors[-1].ctypes.data
+            self._output_scales.append(tensor.factors[:: step_library.BLOCK].copy())
+            matrix.output_scales = self._output_scales[-1].ctypes.data
         # Trying the smaller layout first reads the file only once.
-        is_merged = kind == NewerFormat.Q2_0 and self._pack_in_pieces(matrix, tensor, _Q2_0_MERGED, heads, rotated)
+        is_merged = kind == NewerFormat.Q2_0 and self._pack_in_pieces(matrix, tensor, _Q2_0_MERGED, heads, rotary_dim)
         if not is_merged:
-            self._pack_in_pieces(matrix, tensor, kind, heads, rotated)
+            self._pack_in_pieces(matrix, tensor, kind, heads, rotary_dim)
         end = offset + padded(matrix.out_features) * matrix.column_bytes
         self.size = max(self.size, end + -end % _CACHE_LINE_BYTES)
         return matrix
 
     def _pack_in_pieces(
-        self, matrix: step_library.Matrix, tensor: StoredTensor, packer: int, heads: int, rotated: int
+        self, matrix: step_library.Matrix, tensor: StoredTensor, packer: int, heads: int, rotary_dim: int
     ) -> bool:
         """Fill `matrix` in the format with the id `packer`. Return False as soon as that would change a weight."""
         rows, inputs = tensor.shape
@@ -162,19 +162,19 @@ class Panels:
             1, _PIECE_BYTES // max(packed_bytes(format_id, (unit_rows, inputs)) for format_id in (kind, tensor.kind))
         )
         matrix.out_features = 0
-        for first in range(0, rows or 1, rows_per_piece):
-            piece = tensor.rows(slice(first, first + rows_per_piece))
+        for start in range(0, rows or 1, rows_per_piece):
+            piece = tensor.rows(slice(start, start + rows_per_piece))
             with read_once(piece.data):
-                data = piece.data if kind == piece.kind else rows_in(piece, kind)
+                data = piece.data if kind == piece.kind else convert_rows(piece, kind)
                 if head_rows > 1:
-                    data = in_pairs(data, head_rows, rotated)
+                    data = interleave_rope_pairs(data, head_rows, rotary_dim)
                 data = np.ascontiguousarray(data)
                 if packer == _Q2_0_MERGED and not _has_equal_scales_in_pairs(data):
                     return False
-                self._pack(matrix, packer, data, _grid(kind))
+                self._pack(matrix, packer, data, _read_iq_grid(kind))
         return True
 
-    def _pack(self, matrix: step_library.Matrix, packer: int, rows: np.ndarray, grid: bytes | None) -> None:
+    def _pack(self, matrix: step_library.Matrix, format_id: int, rows: np.ndarray, grid: bytes | None) -> None:
         """Append `rows` to the output features of `matrix`."""
         start = matrix.panels
         packed_rows = matrix.out_features
@@ -182,9 +182,9 @@ class Panels:
         matrix.out_features = len(rows)
         threads = step_library.threads()
         if self._populator is not None:
-            end = matrix.panels + self.native.dspark_step_matrix_bytes(packer, len(rows), matrix.in_features)
+            end = matrix.panels + self.native.dspark_step_matrix_bytes(format_id, len(rows), matrix.in_features)
             self._populator.populate_until(end + _PIECE_BYTES)  # the pages that were claimed last are not ready yet
-        self.native.dspark_step_pack(self.code, matrix, packer, rows.ctypes.data, rows.shape[1], grid, threads)
+        self.native.dspark_step_pack(self.code, matrix, format_id, rows.ctypes.data, rows.shape[1], grid, threads)
         matrix.panels = start
         matrix.out_features += packed_rows
 
@@ -207,7 +207,7 @@ def _has_equal_scales_in_pairs(rows: np.ndarray) -> bool:
 
 
 @cache
-def _grid(kind: int) -> bytes | None:
+def _read_iq_grid(kind: int) -> bytes | None:
     """Return the grid of an IQ format as `matmul/gguf_blocks.h` reads it, with the rank of each magnitude."""
     reader = getattr(gguf.quants, format_name(kind), None)
     if reader is None or reader.grid_hex is None:
@@ -236,13 +236,13 @@ def packed_kind(tensor: StoredTensor) -> int:
 
 @cache
 def best_instructions() -> str:
-    """Return the fastest instruction set whose products agree with the plain kernels' on this processor."""
-    plain, *simd_sets = step_library.usable_instructions()
-    reference_products = _known_products(plain)
+    """Return the fastest instruction set whose products agree with the portable kernels' on this processor."""
+    portable_set, *simd_sets = step_library.usable_instructions()
+    reference_products = _run_test_matmuls(portable_set)
     correct_sets = (
-        name for name in reversed(simd_sets) if np.allclose(_known_products(name), reference_products, atol=0.1)
+        name for name in reversed(simd_sets) if np.allclose(_run_test_matmuls(name), reference_products, atol=0.1)
     )
-    fastest_set = next(correct_sets, plain)
+    fastest_set = next(correct_sets, portable_set)
     if fastest_set == I8MM and step_library.read_limit() != I8MM and DOTPROD in correct_sets:
         return choose_arm_instructions(_prepare_timed_matmul)
     return fastest_set
@@ -259,7 +259,7 @@ def _prepare_timed_matmul(instructions: str) -> Callable[[], np.ndarray]:
     return lambda: panels.product(matrix, x)
 
 
-def _known_products(instructions: str) -> np.ndarray:
+def _run_test_matmuls(instructions: str) -> np.ndarray:
     """Return the results of a few fixed matmuls in each number format, for comparing instruction sets.
 
     The activations are small integers, and each block's largest is 127. So 8 bits hold them exactly, as 16 bits do.

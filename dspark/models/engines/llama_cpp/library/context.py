@@ -102,7 +102,8 @@ class LlamaContext:
         self._model = model
         self.has_mrope = model.has_mrope
         self.has_bidirectional_images = setup.has_bidirectional_images
-        self._sequence_offsets = (0, sequences) if pin_windows else (0,)
+        self._sequence_offsets = (0, sequences) if pin_windows else (0,)  # of a sequence's id, and of its twin's
+
         params = api.llama_context_default_params()
         params.n_seq_max = sequences * len(self._sequence_offsets)
         self.max_tokens = max(max_tokens, params.n_seq_max)
@@ -122,6 +123,7 @@ class LlamaContext:
         params.moe_cache_size = moe_cache_bytes
         for name, value in fields.items():
             setattr(params, name, value)
+
         with messages.defer_interrupt(), messages.capture_log() as self.init_log:
             self._handle = api.llama_init_from_model(model.handle, params)
             if not self._handle:
@@ -166,7 +168,7 @@ class LlamaContext:
             GroupBrokenError: an RPC server is lost.
         """
         batch = self._batch
-        position = c_int32()
+        position = c_int32()  # the loop below assigns its value, and the library reads it by pointer
         add_token = bind_short_call("llama_batch_ext_add_token")
         set_position = bind_short_call("llama_batch_ext_set_pos")
         add_sequence = bind_short_call("llama_batch_ext_add_seq")

@@ -44,15 +44,15 @@ class DraftContext(LlamaContext):
         target: LlamaContext | None = None,
     ) -> None:
         fields: dict[str, Any] = {
-            "ctx_type": int(is_head),
+            "ctx_type": int(is_head),  # 1 is the type for MTP
             "ctx_other": target._handle if target else None,
-            "n_ubatch": DEFAULT_MICRO_BATCH_TOKENS,  # a head in the target's file has the target's setup
+            "n_ubatch": DEFAULT_MICRO_BATCH_TOKENS,  # not the target's value, which a head in its file would inherit
         }
         super().__init__(
             model, sequences, cells, max_tokens=max_tokens, max_outputs=sequences if is_head else max_tokens, **fields
         )
         self._target = target  # it must outlive this context
-        load_api().llama_set_embeddings_nextn(self._handle, True, True)
+        load_api().llama_set_embeddings_nextn(self._handle, True, True)  # return hidden states, of the outputs only
         load_api().llama_set_causal_attn(self._handle, is_causal)
         symbol = find_symbol(load_api(), f"llama_batch_ext_set_embd_{'state' if is_head else 'token'}")
         self._attach_state = ctypes.PYFUNCTYPE(c_bool, c_void_p, c_int32, LlamaEmbd)(symbol)
@@ -99,7 +99,7 @@ class DraftContext(LlamaContext):
         batch = self._batch
         states = np.ascontiguousarray(states, np.float32)
         index = 0
-        position = (c_int32 * 4)()
+        position = (c_int32 * 4)()  # one for each axis of M-RoPE
         embedding = LlamaEmbd(states.ctypes.data, 1, states.shape[1])
         add_token = bind_short_call("llama_batch_ext_add_token")
         add_without_token = bind_short_call("llama_batch_ext_add")

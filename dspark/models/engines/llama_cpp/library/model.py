@@ -135,7 +135,7 @@ class LlamaWeights:
         """Whether the model is decoder-only, and neither has an encoder nor generates by diffusion."""
 
     def check(self) -> None:
-        """Raise GroupBrokenError if an RPC server is lost, because all results since then are placeholders."""
+        """Raise GroupBrokenError if an RPC server is lost, because its proxy has returned dummy results since then."""
         for proxy in self._proxies:
             proxy.check()
 

@@ -2,7 +2,7 @@
 
 llama.cpp passes its parameters as structures by value, and a changed layout fails silently. There are two defences:
 
-- Each structure gets spare bytes at its end. Fields that a newer release has appended travel there, and so keep their
+- Each structure gets spare bytes at its end. Fields that a newer release has appended fit there, and so keep their
   defaults. An older function does not notice the spare bytes, because the structure is its last argument.
 - The library's defaults must be the pinned release's, field by field. An inserted or removed field shifts the defaults.
 

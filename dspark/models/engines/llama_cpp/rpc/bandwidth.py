@@ -1,4 +1,4 @@
-"""Measures how fast results arrive from an RPC server."""
+"""Measures the download bandwidth from a llama.cpp RPC server, which decides whether the LM head is offloaded to it."""
 
 import time
 
@@ -15,15 +15,15 @@ _FP32_BYTES = 4
 
 def measure_seconds_per_byte(server: RpcChannel) -> float:
     """Return the time that each byte adds to a reply, by reading a scratch buffer. Raises OSError."""
-    allocation = server.call(RpcCommand.ALLOC_BUFFER, wire.U32.pack(0) + wire.U64.pack(_PROBE_BYTES))
+    allocation = server.call(RpcCommand.ALLOC_BUFFER, wire.U32.pack(0) + wire.U64.pack(_PROBE_BYTES))  # on device 0
     buffer, _ = wire.U64_PAIR.unpack(allocation)
     if not buffer:
         raise OSError("the server has no free memory")
     tensor = np.zeros((), wire.RPC_TENSOR)
     tensor["buffer"] = buffer
     (tensor["data"],) = wire.U64.unpack(server.call(RpcCommand.BUFFER_GET_BASE, wire.U64.pack(buffer)))
-    tensor["ne"] = _PROBE_BYTES // _FP32_BYTES, 1, 1, 1
-    tensor["nb"] = _FP32_BYTES, _PROBE_BYTES, _PROBE_BYTES, _PROBE_BYTES
+    tensor["ne"] = _PROBE_BYTES // _FP32_BYTES, 1, 1, 1  # the shape
+    tensor["nb"] = _FP32_BYTES, _PROBE_BYTES, _PROBE_BYTES, _PROBE_BYTES  # the strides
 
     def time_read(size_bytes: int) -> float:
         started_s = time.perf_counter()

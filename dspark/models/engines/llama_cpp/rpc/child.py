@@ -38,7 +38,7 @@ def _exit(reason: str = "") -> NoReturn:
 def _main(port: str, threads: str, device: str) -> None:
     parent_address: queue.SimpleQueue[str] = queue.SimpleQueue()
 
-    def follow_parent() -> None:
+    def read_address_and_exit_with_parent() -> None:
         parent_address.put(sys.stdin.readline().strip())
         system.wait_for_end_of_input()
         _exit()
@@ -57,7 +57,7 @@ def _main(port: str, threads: str, device: str) -> None:
                     _exit("another program has connected to its port")
             print(ADMITTED, flush=True)
 
-    threading.Thread(target=follow_parent, daemon=True).start()
+    threading.Thread(target=read_address_and_exit_with_parent, daemon=True).start()
     try:
         gpus = [] if device == "cpu" else library.gpus()
         print("gpu" if gpus else RAM, flush=True)

@@ -19,14 +19,14 @@ from dspark.models.engines.llama_cpp.rpc import wire
 from dspark.models.engines.llama_cpp.rpc.wire import RpcChannel, RpcCommand
 
 SIZE_CLASS_BUDGET_BYTES = 8 << 20
-"""The size of the serialized graphs that the server keeps of one size class, which is a power of two.
+"""The most bytes of serialized graphs that the server keeps of each size class. Sizes are rounded up to a power of two.
 
-A slot's buffer never shrinks, so each class has slots of its own. A pass may be one large graph, or a small one for
-each layer if the experts stay on the host.
+A slot's buffer never shrinks, so each size class has its own slots. Sizes vary: a pass may be one large graph, or a
+small graph for each layer if the experts stay on the host.
 """
 MIN_SLOTS = 4
 _MIN_SIZE_CLASS_BYTES = 1 << 15
-"""The smallest class. It keeps the slots of all classes below the number at which the server drops every graph."""
+"""The smallest size class. It keeps the total number of slots below `wire.GRAPH_CACHE_MAX`."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,7 +1,7 @@
 """Lends this machine's GPUs or RAM to another machine, the host, which offloads layers to it.
 
-Each stream from the host gets a new llama.cpp RPC server in a child process, which ends with the stream. All requests
-pass through a relay, which:
+Each connection (*stream*) from the host gets a new llama.cpp RPC server in a child process, which ends with the stream.
+All requests pass through a relay, which:
 
 - hides the host's offer of RDMA from the server;
 - refuses the commands that would open ports to other servers;
@@ -33,14 +33,12 @@ from dspark.process.memory import host_memory
 logger = logging.getLogger(__name__)
 
 START_TIMEOUT_S = 55.0
-"""The time that a server has to start. It ends before the host gives up, so that the next stream finds it gone."""
+"""The time that a server has to start. It is below the host's timeout, so a hung server is gone when that retries."""
 _CHUNK_BYTES = 1 << 20
 
 
 @dataclass(frozen=True, slots=True)
 class LenderSettings:
-    """The settings of a lender."""
-
     threads: int
     folder: Path
     """The folder in which received weights are cached."""
@@ -123,9 +121,9 @@ def _start_server(settings: LenderSettings) -> Iterator[tuple[socket.socket, boo
 
     Yields the only connection to it, and whether it lends RAM rather than a GPU. Raises OSError.
     """
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        address = probe.getsockname()
+    with socket.socket() as port_finder:
+        port_finder.bind(("127.0.0.1", 0))
+        address = port_finder.getsockname()
     command = [sys.executable, "-P", "-m", child.__name__, str(address[1]), str(settings.threads), settings.device]
     # Huge pages speed up a pass on the CPU.
     environment = {"GLIBC_TUNABLES": "glibc.malloc.hugetlb=1", **os.environ, "GGML_RPC_NO_RDMA": "1"}
@@ -142,7 +140,7 @@ def _start_server(settings: LenderSettings) -> Iterator[tuple[socket.socket, boo
             output = device_kind = process.stdout.readline().strip()
             while device_kind in ("gpu", RAM) and process.poll() is None:
                 with socket.socket() as server_socket:
-                    if server_socket.connect_ex(address):
+                    if server_socket.connect_ex(address):  # the child is not listening yet
                         time.sleep(0.02)
                         continue
                     print("{}:{}".format(*server_socket.getsockname()), file=process.stdin, flush=True)
@@ -229,12 +227,8 @@ class _Relay:
         chunks = self._host.read_chunks(size)
         tensor_hash = self._missed_hash
         self._missed_hash = None
-        if (
-            command == RpcCommand.SET_TENSOR
-            and tensor_hash
-            and self._tensor_cache
-            and size > wire.SET_TENSOR_HEADER_BYTES
-        ):
+        has_tensor_data = command == RpcCommand.SET_TENSOR and size > wire.SET_TENSOR_HEADER_BYTES
+        if has_tensor_data and tensor_hash and self._tensor_cache:
             header = self._host.read(wire.SET_TENSOR_HEADER_BYTES)
             self._server.write(header)
             data_size = size - wire.SET_TENSOR_HEADER_BYTES

@@ -43,13 +43,13 @@ _READ_ONLY_COMMANDS = frozenset(
 
 
 class RpcProxy:
-    """The proxy for one RPC server. It owns the socket `connected`, and serves the client from a thread.
+    """The proxy for one RPC server. It owns `server_socket`, and serves the client from a thread.
 
     `title` names the server in error messages. The constructor raises OSError if the handshake fails.
     """
 
     def __init__(
-        self, name: str, title: str, connected: socket.socket, hello_timeout_s: float = HELLO_TIMEOUT_S
+        self, name: str, title: str, server_socket: socket.socket, hello_timeout_s: float = HELLO_TIMEOUT_S
     ) -> None:
         self.name = name
         self.title = title
@@ -60,27 +60,27 @@ class RpcProxy:
         """The error message, once the server is lost or the proxy is closed."""
         self.on_loss: Callable[[str], None] = lambda reason: None
         """The callback that gets that message when the server is lost. It is called once, in the proxy's thread."""
-        self._server = RpcChannel(connected)
+        self._server = RpcChannel(server_socket)
         self._is_closed = False
         self._graphs_by_device: defaultdict[bytes, GraphCache] = defaultdict(lambda: GraphCache(self._server))
         self._unfetched_outputs: dict[bytes, list[bytes]] = {}
         """The requests for the outputs of each device's last graph, until the client asks for an output."""
-        self._prefetched: dict[tuple[int, int, int], bytes] = {}
+        self._prefetched: dict[tuple[int, int, int], bytes] = {}  # by (buffer, address, size)
         try:
-            connected.settimeout(hello_timeout_s)
+            server_socket.settimeout(hello_timeout_s)
             self._server_hello, self.devices = self._handshake()
-            self._server_flags = self._server_hello[3]
-            connected.settimeout(REPLY_TIMEOUT_S)
+            self._server_flags = self._server_hello[3]  # after three bytes of version
+            server_socket.settimeout(REPLY_TIMEOUT_S)
             self._listener = socket.create_server(("127.0.0.1", 0))
         except BaseException:
-            connected.close()
+            server_socket.close()
             raise
         self.endpoint = "{}:{}".format(*self._listener.getsockname())
         threading.Thread(target=self._run, name="dspark-rpc", daemon=True).start()
 
     @cached_property
     def seconds_per_byte(self) -> float:
-        """The measured cost of the link. Read it before a model is loaded, since the proxy serves one client."""
+        """The link's measured transfer time. Read it before a load, since the proxy serves one client at a time."""
         with suppress(OSError), socket.create_connection(self._listener.getsockname(), HELLO_TIMEOUT_S) as connected:
             return bandwidth.measure_seconds_per_byte(RpcChannel(connected))
         return math.inf

@@ -41,7 +41,7 @@ def test_the_faster_set_is_chosen(dotprod_seconds, i8mm_seconds, wanted):
 def test_only_an_open_choice_is_timed(usable, wrong, limit, wanted, monkeypatch):
     monkeypatch.setenv(step_library.LIMIT_VARIABLE, limit)
     monkeypatch.setattr(step_library, "usable_instructions", lambda: usable)
-    monkeypatch.setattr(weights, "_known_products", lambda name: np.full(3, 1 if name == wrong else 0))
+    monkeypatch.setattr(weights, "_run_test_matmuls", lambda name: np.full(3, 1 if name == wrong else 0))
     monkeypatch.setattr(weights, "choose_arm_instructions", lambda prepare_matmul: "timed")
     assert weights.best_instructions.__wrapped__() == wanted
 

@@ -129,7 +129,7 @@ def test_a_slot_that_starts_again_reads_nothing_of_its_last_request():
     model = packed()
     expected = logits_of(model)
     cache = model.new_cache(1, 128)
-    for memory in (*cache.states._memories, cache._rows._memory):
+    for memory in (*cache.states._allocations, cache._rows._memory):
         np.frombuffer(memory, np.uint8)[:] = 0xFF  # NaN in every format
     assert np.array_equal(model.forward(cache, [Segment(0, 0, TEXT)]).logits, expected)
 

@@ -309,5 +309,5 @@ def test_instructions_that_compute_something_else_are_not_taken(monkeypatch: pyt
     def wrong(instructions: str) -> np.ndarray:
         return np.full(3, 100) * (1 if instructions == "plain" else 1.01)
 
-    monkeypatch.setattr("dspark.models.engines.packed.weights._known_products", wrong)
+    monkeypatch.setattr("dspark.models.engines.packed.weights._run_test_matmuls", wrong)
     assert best_instructions.__wrapped__() == "plain"

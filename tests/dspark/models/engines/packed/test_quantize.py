@@ -12,7 +12,7 @@ from dspark.app.serving import standalone
 from dspark.app.serving.verifier_setup import VerifierOptions
 from dspark.models.config import ModelConfigError
 from dspark.models.engines.packed import quantize
-from dspark.models.engines.packed.quantize import rows_in
+from dspark.models.engines.packed.quantize import convert_rows
 from dspark.models.engines.packed.target import PackedTarget
 from dspark.models.files.stored_tensor import StoredTensor, as_floats
 from dspark.models.files.target_source import TargetSource
@@ -115,4 +115,4 @@ def test_bf16_becomes_the_bytes_that_the_gguf_library_makes(name) -> None:
     values = (random.normal(size=(300, 96)) * 10 ** random.uniform(-9, 3, (300, 1))).astype(np.float32)
     values[0], values[1], values[1, ::32] = 0, np.arange(96) - 47.5, 127  # nothing, and ties
     tensor = StoredTensor(int(kinds.BF16), gguf.quantize(values, kinds.BF16), values.shape)
-    assert np.array_equal(rows_in(tensor, kinds[name]), gguf.quantize(as_floats(tensor), kinds[name]))
+    assert np.array_equal(convert_rows(tensor, kinds[name]), gguf.quantize(as_floats(tensor), kinds[name]))
