@@ -103,7 +103,7 @@ class MoeConfig:
     active: int
     width: int
     softmax_of_all: bool = False
-    """The softmax runs over all experts, so that the weights of the active experts sum to less than 1."""
+    """Whether the softmax runs over all experts, so that the weights of the active experts sum to less than 1."""
     biases: bool = False
     """Whether the router and all three matrices have biases."""
     limit: float = 0.0
@@ -112,7 +112,7 @@ class MoeConfig:
     An expert then computes gate * sigmoid(1.702 gate) * (up + 1), with gate <= limit and |up| <= limit.
     """
     shared_gate: bool = False
-    """The shared expert's output is weighted by the sigmoid of a score."""
+    """Whether the shared expert's output is weighted by the sigmoid of a score."""
     own_norms: bool = False
     """Whether the layer has Gemma 4's additional norms.
 
@@ -307,9 +307,9 @@ class LayerSizes:
 
 @dataclass(frozen=True, slots=True)
 class DecoderConfig:
-    """Sizes of a decoder. `max_context` is in tokens; `rope_theta` is the rotary base. Defaults are Llama's.
+    """The architecture of a decoder. The defaults are Llama's.
 
-    `intermediate_size` is 0 where the experts are all that a layer has. `layer` gives the sizes of one layer.
+    `intermediate_size` is 0 in a MoE model without a shared expert. `layer` gives the sizes of one layer.
     """
 
     vocab_size: int
@@ -326,16 +326,13 @@ class DecoderConfig:
     eos_ids: tuple[int, ...] = ()
     rope_theta: float = 10000.0
     rope_scaling: RopeScaling | None = None
-    unrotated_layers: tuple[int, ...] = ()
+    unrotated_layers: tuple[int, ...] = ()  # the layers without RoPE
     qk_norm: bool = False
     weightless_qk_norm: bool = False
     """Each head of queries and keys is normed as with `qk_norm`, but the model has no weights for that."""
     qkv_bias: bool = False
     windows: tuple[int, ...] = ()
-    """Each layer's sliding window, including the query's position, or 0 for full attention.
-
-    It is empty if all are 0.
-    """
+    """Each layer's sliding window, including the query's position, or 0 for full attention. Empty if all are 0."""
     window_rope_theta: float | None = None
     """Where set, layers with a window have this base and no scaling."""
     query_scale: float = 1.0
@@ -425,9 +422,7 @@ class DecoderConfig:
         if index < kv_layer_count:
             from_keys = self.values_from_keys and not window
             return LayerSizes(kv_heads, head_dim, self.intermediate_size, window, query_scale, index, from_keys)
-        kv_source_layer = next(
-            earlier_layer for earlier_layer in reversed(range(kv_layer_count)) if self.window(earlier_layer) == window
-        )
+        kv_source_layer = next(earlier for earlier in reversed(range(kv_layer_count)) if self.window(earlier) == window)
         return LayerSizes(
             kv_heads, head_dim, self.intermediate_size * self.reusing_mlp_factor, window, query_scale, kv_source_layer
         )
@@ -485,9 +480,8 @@ class DecoderConfig:
                 f"partial_rotary_factor leaves {self.rotary_dim} numbers to rotate, which must be pairs within a head"
             )
         kv_layer_count = self.layers - self.reusing_layers
-        if not 0 < kv_layer_count <= self.layers or set(self.windows[kv_layer_count:]) - set(
-            self.windows[:kv_layer_count]
-        ):
+        windows_without_source = set(self.windows[kv_layer_count:]) - set(self.windows[:kv_layer_count])
+        if not 0 < kv_layer_count <= self.layers or windows_without_source:
             raise ModelConfigError(
                 f"num_kv_shared_layers {self.reusing_layers} must leave a layer of each kind with keys of its own"
             )
@@ -597,9 +591,8 @@ def number[Number: (int, float)](kind: Callable[[Any], Number], field: str, valu
 def _parse_token_ids(value: Any) -> tuple[int, ...]:
     if value is None:
         return ()
-    return tuple(
-        number(int, "eos_token_id", token_id) for token_id in (value if isinstance(value, list | tuple) else [value])
-    )
+    values = value if isinstance(value, list | tuple) else [value]
+    return tuple(number(int, "eos_token_id", token_id) for token_id in values)
 
 
 def merged_ids(known: tuple[int, ...], value: Any) -> tuple[int, ...]:

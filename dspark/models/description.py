@@ -44,7 +44,7 @@ class ModelDescription(TargetSizes):
 
     max_context: int
     even_passes: bool
-    """Whether a pass takes the same time whichever tokens it gets. This is false for MoE models, and if unknown."""
+    """Whether a pass's time is independent of the token ids. This is false for MoE models, and if unknown."""
     position_bytes: int
     """The bytes of KV cache for each position of each slot."""
     slot_bytes: int = 0
@@ -73,9 +73,9 @@ class ModelDescription(TargetSizes):
     head_width: int = 0
     """The width of the tap `FINAL_NORM`, for models in which it may differ from `hidden_size`."""
     rollback: int | None = 0
-    """The number of a slot's last positions that a segment may replace, but never below `Segment.rollback_floor`.
+    """The most positions by which a slot can be rolled back, though never below `Segment.rollback_floor`.
 
-    None means any number, regardless of that floor. A segment may always start at 0.
+    None means any number, regardless of that floor, as with a plain KV cache. A segment may always start at 0.
     """
     replays: bool = False
     """Whether a rollback costs a further pass, over the accepted tokens of the round."""
@@ -128,7 +128,7 @@ class ModelDescription(TargetSizes):
     pipeline_stages: int = 1
     """The number of pipeline stages that work on a pass at the same time. Each needs a prefill chunk to stay busy."""
     host_cache_share: float = 1.0
-    """The share of the bytes of KV entries that lies in this process. Other pipeline stages hold the rest."""
+    """The share of the bytes of KV entries that is in this process. Other pipeline stages hold the rest."""
 
     @property
     def ring_positions(self) -> int:
@@ -166,7 +166,7 @@ class ModelDescription(TargetSizes):
             config.vocab_size,
             config.layers,
             config.tied_embeddings,
-            config.embedding_scale == config.hidden_size**0.5,
+            gemma=config.embedding_scale == config.hidden_size**0.5,
             max_context=config.max_context,
             even_passes=config.experts is None,
             position_bytes=kv_bytes + config.index_bytes_per_token(number_bytes),

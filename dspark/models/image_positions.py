@@ -26,13 +26,13 @@ def rotary_positions(images: Sequence[ImageSpan], start: int, end: int) -> NDArr
         time = image.start - lag
         lag += image.end - image.start - max(image.grid_width, image.grid_height)
         if image.end > start:
-            inside = slice(max(image.start - start, 0), image.end - start)
-            row, column = np.divmod(cache_positions[inside] - image.start, image.grid_width)
-            positions[inside, TIME] = time
-            positions[inside, HEIGHT] = time + row
-            positions[inside, WIDTH] = time + column
-        after = slice(max(image.end - start, 0), None)
-        positions[after] = cache_positions[after, None] - lag
+            image_rows = slice(max(image.start - start, 0), image.end - start)
+            row, column = np.divmod(cache_positions[image_rows] - image.start, image.grid_width)
+            positions[image_rows, TIME] = time
+            positions[image_rows, HEIGHT] = time + row
+            positions[image_rows, WIDTH] = time + column
+        later_rows = slice(max(image.end - start, 0), None)
+        positions[later_rows] = cache_positions[later_rows, None] - lag
     return positions
 
 

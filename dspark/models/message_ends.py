@@ -9,9 +9,9 @@ Messages are found by the model's end tokens, so this also works for `/v1/comple
 from collections.abc import Collection
 
 OPENING = 4
-"""The number of a prompt's last tokens that the next turn may lack, since templates drop the opening of reasoning."""
+"""The number of a prompt's last tokens that the next turn may lack, since templates drop an opening `<think>`."""
 HEADER = 24
-"""The maximum number of tokens after the last message that count as the template's opening of the answer."""
+"""The most tokens after the last message that count as the generation prompt, such as `<|im_start|>assistant`."""
 
 
 def message_ends(tokens: list[int], eos_ids: Collection[int]) -> list[int]:
@@ -19,16 +19,17 @@ def message_ends(tokens: list[int], eos_ids: Collection[int]) -> list[int]:
 
     `tokens` is a prompt without its last token, which may merge with what follows it. The positions are:
 
-    - After the first message, which other chats share: the system prompt with the tools. In a chat's first prompt also
-      after the second, since some templates make two messages of them.
-    - Before the first answer that opens as the coming one does. Templates keep reasoning only since the user's last
-      question, so the next question changes the text from there on, however many tool calls lie between.
-    - After the last message, and near the end if that is far from it or the text is no chat.
+    - The end of the first message, since other chats share the system prompt and the tools. With at most three
+      messages, the end of each, since some templates put the tools into a second message.
+    - The start of the first answer that begins with the same generation prompt as the coming answer. Templates keep
+      reasoning only since the user's last question, so the next question changes the text from there on.
+    - The end of the last message.
+    - A position near the end, if more than `HEADER` tokens follow the last message or the text is no chat.
     """
     ends = [index + 1 for index, token in enumerate(tokens) if token in eos_ids]
     positions = set(ends) if len(ends) <= 3 else {ends[0], ends[-1]}
-    if ends and len(header := tokens[ends[-1] :]) <= HEADER:
-        positions.add(next(end for end in ends if tokens[end : end + len(header)] == header))
+    if ends and len(generation_prompt := tokens[ends[-1] :]) <= HEADER:
+        positions.add(next(end for end in ends if tokens[end : end + len(generation_prompt)] == generation_prompt))
     else:
         positions.add(max(0, len(tokens) + 1 - OPENING))
     return sorted(positions)

@@ -1,6 +1,7 @@
-"""Keeps the last tokens of each slot, which the n-gram hash of a segment's first tokens reads, for every engine.
+"""Keeps each request's last tokens for Qwen4's n-gram embeddings, which hash a token together with its predecessors.
 
-They are part of the slot's recurrent state: an engine saves and restores `NgramContext.rings[slot]` with it.
+A *slot* is one request's part of the KV cache, and a *segment* is its new tokens in a pass. The kept tokens are part
+of the slot's recurrent state: an engine saves and restores `NgramContext.rings[slot]` with it.
 """
 
 from collections.abc import Sequence
@@ -30,13 +31,13 @@ class NgramContext:
         parts = []
         for segment in segments:
             ring = self.rings[segment.slot]
-            earlier = np.arange(segment.start - size + 1, segment.start)
-            predecessors = np.where(earlier < 0, end_id, ring[earlier % len(ring)])
-            text = np.concatenate([predecessors, self._hashed_tokens(segment)])
-            parts.append(text[np.arange(size - 1, len(text))[:, None] - np.arange(size)])
+            earlier_positions = np.arange(segment.start - size + 1, segment.start)
+            predecessors = np.where(earlier_positions < 0, end_id, ring[earlier_positions % len(ring)])
+            tokens = np.concatenate([predecessors, self._hashed_tokens(segment)])
+            parts.append(tokens[np.arange(size - 1, len(tokens))[:, None] - np.arange(size)])
         windows: NDArray[np.int64] = np.concatenate(parts)
-        is_cut = np.logical_or.accumulate(windows[:, 1:] == end_id, axis=1)
-        windows[:, 1:][is_cut] = end_id
+        is_before_end_token = np.logical_or.accumulate(windows[:, 1:] == end_id, axis=1)
+        windows[:, 1:][is_before_end_token] = end_id
         return windows
 
     def commit(self, segments: Sequence[Segment]) -> None:

@@ -1,4 +1,4 @@
-"""The name that the guide of the drafting client imports from here."""
+"""Re-exports `open_outline`, which loads a target's stub for a drafter, under the path that the documentation uses."""
 
 from dspark.targets.outline import open_outline
 

@@ -31,14 +31,14 @@ class StateAdvance(NamedTuple):
 
 
 class RollbackTracker:
-    """The range of each slot. This is only bookkeeping, and the engine holds the states themselves.
+    """The positions at which each slot can continue. This is only bookkeeping, and the engine holds the states.
 
     `rollback` is the most positions that a slot can be rolled back by. `window` is the sliding window of the layers
     with a ring buffer, or 0 for a recurrent state. Both come from `ModelDescription`.
     """
 
     def __init__(self, slots: int, rollback: int = MAX_REPLAY_TOKENS, window: int = 0) -> None:
-        self._ranges = [(0, 0)] * slots
+        self._ranges = [(0, 0)] * slots  # each slot's (state position, end of its sequence)
         self._rollback = rollback
         self._window = window
 
@@ -75,6 +75,7 @@ class RollbackTracker:
         for segment in segments:
             state_position = self.state_position(segment.slot, segment.start)
             end = segment.start + len(segment.tokens)
+            # The state may advance up to the rollback floor, before which no later segment starts.
             promised_floor = min(segment.start + 1 if segment.rollback_floor is None else segment.rollback_floor, end)
             rollback_floor = self.ring_floor(end) if self._window else max(promised_floor, end - self._rollback)
             advances.append(StateAdvance(state_position, max(state_position, rollback_floor)))
@@ -105,7 +106,7 @@ class RollbackTracker:
         return keeps_state
 
     def check_saved(self, state_position: int, position: int) -> None:
-        """Raise ValueError unless a state that was saved for `position` may lag at `state_position`."""
+        """Raise ValueError unless a state at `state_position` can be replayed up to `position`."""
         if not 0 <= state_position <= position <= state_position + self._rollback:
             raise ValueError(f"no state that was saved for position {position} stands at {state_position}")
 

@@ -39,11 +39,11 @@ def scaled_frequencies(head_dim: int, theta: float, scaling: RopeScaling | None)
 def configured(config: DecoderConfig, raw: Mapping[str, Any], *, partial: bool = False) -> DecoderConfig:
     """Add the RoPE fields of a config.json to `config`. Raises ModelConfigError, and KeyError for a missing field.
 
-    With `partial`, the family rotates only the fraction of a head that `partial_rotary_factor` gives.
+    `raw` is the parsed config.json. With `partial`, the family supports `partial_rotary_factor`.
     """
     rope_parameters = raw.get("rope_parameters") or {}
     parameters = {**rope_parameters.get("full_attention", rope_parameters), **(raw.get("rope_scaling") or {})}
-    rope = {
+    rope = {  # later entries take precedence
         _ORIGINAL_CONTEXT_FIELD: config.max_context,
         **raw,
         **{name: value for name, value in parameters.items() if value is not None},
@@ -113,15 +113,15 @@ def _yarn(config: DecoderConfig, rope: Mapping[str, Any]) -> DecoderConfig:
     original_context = positive(rope, _ORIGINAL_CONTEXT_FIELD)
     factor = positive(rope, "factor", config.max_context / original_context)
 
-    def index(turns: float) -> float:
+    def frequency_index(turns: float) -> float:
         """Return the index of the frequency that makes `turns` rotations within the original context."""
         return config.rotated_numbers * log(original_context / (turns * math.tau)) / (2 * log(config.rope_theta))
 
-    def gain(weight: float) -> float:
+    def yarn_mscale(weight: float) -> float:
         return 1 + 0.1 * weight * log(max(factor, 1))
 
-    low = index(positive(rope, "beta_fast", 32))
-    high = index(positive(rope, "beta_slow", 1))
+    low = frequency_index(positive(rope, "beta_fast", 32))
+    high = frequency_index(positive(rope, "beta_slow", 1))
     if rope.get("truncate", True):
         low = math.floor(low)
         high = math.ceil(high)
@@ -129,7 +129,7 @@ def _yarn(config: DecoderConfig, rope: Mapping[str, Any]) -> DecoderConfig:
     high = min(high, config.rotated_numbers - 1)
     unscaled_fraction = 1 - (np.arange(config.rotated_numbers // 2) - low) / (high - low or 0.001)
     has_mscales = rope.get("mscale") and rope.get("mscale_all_dim")
-    amplitude = gain(rope["mscale"]) / gain(rope["mscale_all_dim"]) if has_mscales else gain(1)
+    amplitude = yarn_mscale(rope["mscale"]) / yarn_mscale(rope["mscale_all_dim"]) if has_mscales else yarn_mscale(1)
     extended_config = replace(config, max_context=max(config.max_context, int(original_context * factor)))
     return scaled(extended_config, _blend(unscaled_fraction, factor), positive(rope, "attention_factor", amplitude))
 

@@ -1,5 +1,6 @@
 """The format in which every engine offloads KV entries and recurrent states to host memory, for the prefix cache.
 
+A range of positions is [start, count), so `count` is its end. A *slot* is one request's part of the KV cache.
 The bytes may be written to disk and restored by another process, so each function that reads them checks their sizes.
 """
 
@@ -61,10 +62,10 @@ def check_range(start: int, count: int, length: int) -> None:
         raise ValueError(f"a slot of {length} positions has no piece from {start} to {count}")
 
 
-def check_saved_range(first: int, end: int, start: int, count: int) -> None:
-    """Raise ValueError unless the saved range [first, end) begins with the requested range [start, count)."""
-    if first != start or end < count:
-        raise ValueError(f"positions {first} to {end} were saved, not {start} to {count}")
+def check_saved_range(saved_start: int, saved_end: int, start: int, count: int) -> None:
+    """Raise ValueError unless the saved range begins with the requested range [start, count)."""
+    if saved_start != start or saved_end < count:
+        raise ValueError(f"positions {saved_start} to {saved_end} were saved, not {start} to {count}")
 
 
 def allocate(size: int) -> Bytes:

@@ -1,1 +1,1 @@
-"""The engines that compute a target or a draft model, and their register."""
+"""The engines (backends) that run a model. `engine.py` has their interface, and `register.py` chooses among them."""

@@ -3,9 +3,9 @@
 from typing import NamedTuple
 
 RPC = "RPC"
-"""The back end of another machine's devices. Their description is their server's name."""
+"""The `backend` of a device behind a llama.cpp RPC server. Its `description` is then the server's name."""
 RAM = "ram"
-"""The kind of a lender's device if that is its CPU."""
+"""The `kind` of a remote device that is another machine's CPU and RAM (`dspark join --lend`)."""
 
 
 class EngineDevice(NamedTuple):

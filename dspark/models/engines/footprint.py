@@ -106,7 +106,7 @@ class Footprint:
     spare_bytes: int = 0
     saved_state_bytes: int = 0
     ring_positions: int = 0
-    """The number of sliding-window positions that `slot_bytes` pays for, or 0. A shorter slot takes less."""
+    """The number of sliding-window positions that `slot_bytes` includes, or 0. A shorter slot takes less."""
     cache_grows: bool = False
     has_kv_pool: bool = False
     cache_is_cleared: bool = False
@@ -119,7 +119,7 @@ class Footprint:
     activation_bytes: int = 0
     """The bytes of compute buffers for each token of a micro-batch."""
     logits_bytes: int = 0
-    """The compute buffer for logits, which the margin covers. The activations of a pass reuse it."""
+    """The compute buffer for logits, which the planner's safety margin covers. The activations of a pass reuse it."""
     mask_bytes: int = 0
     """The bytes of the attention mask, for each token of a micro-batch and each position of each slot."""
     score_bytes: int = 0

@@ -118,8 +118,8 @@ def count_products(config: DecoderConfig, *, all_experts: bool = False) -> list[
     for name, shape in target_shapes(config).items():
         if (layer := find_layer(name)) is None:
             continue
-        used_share = 1.0
+        active_fraction = 1.0
         if config.experts and ".mlp.experts." in name and not all_experts:
-            used_share = config.experts.active / config.experts.count
-        products[layer] += used_share * math.prod(shape)
+            active_fraction = config.experts.active / config.experts.count
+        products[layer] += active_fraction * math.prod(shape)
     return products

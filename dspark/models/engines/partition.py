@@ -5,15 +5,13 @@ computes the same bounds.
 
 Each part of a layer is divided so that the slowest rank finishes as early as possible:
 
-- Attention, with its gate, sinks and KV cache, goes by whole GQA groups. A KV head is copied where there are more ranks
-  than KV heads.
-- Gated DeltaNet goes by key heads, with their value heads, convolution channels and states.
-- The dense MLP, the shared expert and every routed expert go by inner columns, so that the work is divided alike
-  whichever experts a token chooses.
-- The embedding and the LM head go by token ids, unless `--tp-sampler` says otherwise.
+- Attention, with its gate, sinks and KV cache, is divided by whole GQA groups. With more ranks than KV heads, a KV head
+  is replicated.
+- Gated DeltaNet is divided by key heads, with their value heads, convolution channels and states.
+- The dense MLP, the shared expert and every routed expert are divided by intermediate columns, so that the work is
+  balanced whichever experts a token chooses.
+- The embedding and the LM head are divided by token ids, unless `--tp-sampler` says otherwise.
 - Routers and norms, and Qwen4's hyper-connections, n-gram embeddings and sparse attention's indexer, are not divided.
-
-A rank loads only its share, and then releases the file's pages.
 """
 
 from collections.abc import Sequence
@@ -24,7 +22,7 @@ from itertools import accumulate
 def part_of(count: int, rank: int, size: int, unit: int = 1) -> range:
     """Return a rank's equal part of `count` items among `size` ranks, in multiples of `unit`.
 
-    Rank 0 has other work too, and never gets a larger part.
+    Rank 0 also does other work, so it never gets a larger part than another rank.
     """
     units = count // unit
     return range(units * rank // size * unit, units * (rank + 1) // size * unit)

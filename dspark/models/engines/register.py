@@ -32,7 +32,7 @@ ENGINES = {
 }
 """The engines' classes, in the order in which they are asked."""
 
-Reasons = dict[str, ModelConfigError]
+_RefusalsByEngine = dict[str, ModelConfigError]
 
 
 def choose(source: TargetSource, options: ModelEngineOptions) -> ModelEngine:
@@ -41,7 +41,7 @@ def choose(source: TargetSource, options: ModelEngineOptions) -> ModelEngine:
         raise ModelConfigError(refusal)
     if _is_embedding_model(source, options.pooling):
         raise _refuse_embedding_model(source, options)
-    if options.role == "verifier" and options.engine != LLAMA and (flaw := _describe_unknown_splitting(source)):
+    if options.role == "verifier" and options.engine != LLAMA and (flaw := _describe_unknown_pretokenizer(source)):
         raise ModelConfigError(
             f"{source.path} {flaw}, so its text may be split otherwise than in its training: "
             f"take another GGUF of the model, or take that risk with --engine {LLAMA}"
@@ -49,24 +49,26 @@ def choose(source: TargetSource, options: ModelEngineOptions) -> ModelEngine:
     if options.role == "draft model" and source.path.is_dir():  # a draft model that dspark chose may be a directory
         options = _without_llama(options, source.name)
     names = candidates(options)
-    reasons = Reasons()
+    reasons = _RefusalsByEngine()
     llama_reason = None
     if options.engine == AUTO and LLAMA in names:
-        llama_reason = f"{options.needs_llama} needs it" if options.needs_llama else _gpu_reason(source, options)
+        llama_reason = (
+            f"{options.needs_llama} needs it" if options.needs_llama else _find_gpu_reason_for_llama(source, options)
+        )
         if llama_reason:
             names.remove(LLAMA)
             names.insert(0, LLAMA)
-    with _offering_llama(source, options):
+    with _advising_llama_on_refusal(source, options):
         name, engine = next(
-            _answers(names, lambda engine_class: engine_class(source, options), reasons, _forcing_option(options))
+            _ask_engines(names, lambda engine_class: engine_class(source, options), reasons, _forcing_option(options))
         )
     engine.name = name
     engine.choice_reason = llama_reason if llama_reason and name == LLAMA else _join_reasons(reasons)
     return engine
 
 
-def _gpu_reason(source: TargetSource, options: ModelEngineOptions) -> str | None:
-    from dspark.models.engines.llama_cpp.offload import gpu_reason  # `--help` does without the readers of models
+def _find_gpu_reason_for_llama(source: TargetSource, options: ModelEngineOptions) -> str | None:
+    from dspark.models.engines.llama_cpp.offload import gpu_reason  # imported late, to keep `--help` fast
 
     try:
         return gpu_reason(source, options)
@@ -114,7 +116,9 @@ def candidates(options: ModelEngineOptions, *, here: bool = True) -> list[str]:
             f"{options.needs_llama} does not go with --engine {options.engine}, because only {LLAMA} has it: "
             "leave one of them out"
         )
-    names = [LLAMA] if options.needs_llama else list(ENGINES) if options.engine == AUTO else [options.engine]
+    names = list(ENGINES) if options.engine == AUTO else [options.engine]
+    if options.needs_llama:
+        names = [LLAMA]
     if options.pipeline_stages > 1 and names == [LLAMA]:  # installing it would not help
         raise ModelConfigError(_explain_lack_of_stages(options))
     if here and names == [LLAMA]:
@@ -122,7 +126,7 @@ def candidates(options: ModelEngineOptions, *, here: bool = True) -> list[str]:
 
         if reason := llama_install.obstacle():
             raise ModelConfigError(f"{_forcing_option(options)}: {reason}")
-    return [name for name, _ in _answers(names, check, {}, _forcing_option(options))]
+    return [name for name, _ in _ask_engines(names, check, {}, _forcing_option(options))]
 
 
 def _explain_lack_of_stages(options: ModelEngineOptions) -> str:
@@ -141,7 +145,7 @@ def _forcing_option(options: ModelEngineOptions) -> str:
 
 
 @contextmanager
-def _offering_llama(source: TargetSource, options: ModelEngineOptions) -> Iterator[None]:
+def _advising_llama_on_refusal(source: TargetSource, options: ModelEngineOptions) -> Iterator[None]:
     """Add to the refusal of a GGUF how to install llama.cpp, if that engine is missing and might serve it."""
     try:
         yield
@@ -178,16 +182,14 @@ def _explain_other_purpose(source: TargetSource, pooling: str | None = None) -> 
     return None
 
 
-def _describe_unknown_splitting(source: TargetSource) -> str | None:
+def _describe_unknown_pretokenizer(source: TargetSource) -> str | None:
     """Return why a GGUF's byte-level BPE would split text by guessed or incomplete rules, or None."""
     from dspark.models.files.gguf_target import GgufSource
     from dspark.models.text.gguf_vocabulary import NFC_KEY
 
     with suppress(ModelConfigError):  # the engines explain an unreadable file
-        if (
-            isinstance(source, GgufSource)
-            and (file := source.file.container).optional("tokenizer.ggml.model", "") == "gpt2"
-        ):
+        if isinstance(source, GgufSource) and source.file.container.optional("tokenizer.ggml.model", "") == "gpt2":
+            file = source.file.container
             if not file.optional("tokenizer.ggml.pre", ""):
                 return "lacks tokenizer.ggml.pre"
             for key in file.keys_under("tokenizer.ggml.normalizer."):
@@ -274,9 +276,9 @@ def _find_reason_to_embed_on_llama(source: TargetSource, options: ModelEngineOpt
         return options.needs_llama or f"--engine {LLAMA}"
     if options.device != "cpu":
         return f"--device {options.device}"
-    if flaw := _describe_unknown_splitting(source):
+    if flaw := _describe_unknown_pretokenizer(source):
         return f"it {flaw}"
-    return _gpu_reason(source, options) if options.engine == AUTO else None
+    return _find_gpu_reason_for_llama(source, options) if options.engine == AUTO else None
 
 
 def _explain_need_for_llama(architecture: str) -> str:
@@ -307,17 +309,20 @@ def check_config(raw: Mapping[str, Any]) -> None:
     if embedding_checkpoints.lacks_lm_head(raw):
         embedding_checkpoints.read_config(raw)
     else:
-        next(_answers(ENGINES, lambda engine_class: engine_class.check_config(raw), {}))
+        next(_ask_engines(ENGINES, lambda engine_class: engine_class.check_config(raw), {}))
 
 
 def read_tokenizer(source: TargetSource) -> ChatTokenizer:
     """Load dspark's tokenizer for a model or, failing that, an engine's. Raises ModelConfigError."""
-    with _offering_llama(source, ModelEngineOptions()):
-        return next(_answers(ENGINES, lambda engine_class: engine_class.tokenizer(source), {}))[1]
+    with _advising_llama_on_refusal(source, ModelEngineOptions()):
+        return next(_ask_engines(ENGINES, lambda engine_class: engine_class.tokenizer(source), {}))[1]
 
 
-def _answers[Answer](
-    names: Iterable[str], ask: Callable[[type[ModelEngine]], Answer], reasons: Reasons, forcing_option: str = ""
+def _ask_engines[Answer](
+    names: Iterable[str],
+    ask: Callable[[type[ModelEngine]], Answer],
+    reasons: _RefusalsByEngine,
+    forcing_option: str = "",
 ) -> Iterator[tuple[str, Answer]]:
     """Yield the name and answer of each engine that does not refuse, and collect the refusals in `reasons`.
 
@@ -335,7 +340,7 @@ def _answers[Answer](
         raise ModelConfigError(f"{forcing_option}: {text}" if forcing_option and not text.startswith("--") else text)
 
 
-def _join_reasons(errors: Reasons) -> str:
+def _join_reasons(errors: _RefusalsByEngine) -> str:
     """Join the engines' refusals into one message, which names the engines only if their reasons differ."""
     in_scope_errors = {name: error for name, error in errors.items() if not isinstance(error, OutOfScopeError)}
     reasons = {name: str(error) for name, error in (in_scope_errors or errors).items()}

@@ -95,12 +95,8 @@ def check_ranks(config: Shareable, size: int) -> None:
 
     if size > 1 and isinstance(config, DrafterSizes) and config.selector:
         raise refusal("DFlash 2's selector_top_k needs the whole head on one rank")
-    if (
-        size > 1
-        and isinstance(config, DecoderConfig)
-        and (unshareable_features := _describe_unshareable_features(config, size))
-    ):
-        raise refusal(f"ranks cannot share a model with {unshareable_features}")
+    if size > 1 and isinstance(config, DecoderConfig) and (features := _describe_unshareable_features(config, size)):
+        raise refusal(f"ranks cannot share a model with {features}")
     if size > config.heads:
         reason = f"the model has {config.heads} attention heads, and each rank needs one"
         raise refusal(reason, f"give at most {config.heads}")
@@ -123,18 +119,17 @@ def needs_compact(config: DecoderConfig | DrafterSizes) -> bool:
     """Return whether ranks can share this model only with the compact exchange."""
     if not isinstance(config, DecoderConfig):
         return False
-    attention = (config.sinks, config.output_bias, config.window_heads, config.values_from_keys)
-    # Qwen3.5's MTP head has no DeltaNet layer, and yet keeps the exchange of its model.
+    unusual_attention = (config.sinks, config.output_bias, config.window_heads, config.values_from_keys)
+    # Qwen3.5's MTP head has no DeltaNet layer, but must use its model's exchange. Its M-RoPE identifies it.
     is_hybrid = config.delta_net or config.mrope_section
-    return bool(config.experts or is_hybrid or config.hyper_connections or any(attention))
+    return bool(config.experts or is_hybrid or config.hyper_connections or any(unusual_attention))
 
 
 def compact_code_bytes(config: DecoderConfig, *, narrow: bool) -> int:
     """Return the size of one value in the packed pass's compact exchange.
 
-    One byte is enough where activations have 8 bits anyway (`narrow`), provided that each rounding error can be added
-    to the token's next sum. That does not hold if the sums are normed, or the residual stream is scaled between them,
-    or each sum is scaled by gates of its own.
+    One byte is enough if activations have 8 bits anyway (`narrow`), because each rounding error is carried over into
+    the token's next all-reduce. That fails if the sums are normed or gated, or the residual stream is scaled.
     """
     is_rescaled = config.output_norms or config.layer_scalars or (config.experts and config.experts.own_norms)
     return 1 if narrow and not is_rescaled and not config.hyper_connections else 2
@@ -163,13 +158,13 @@ def _group_sizes(config: DecoderConfig | DrafterSizes) -> list[int]:
     return [config.heads // count for count in sorted(kv_heads)]
 
 
-def _scaled(span: range, width: int, offset: int = 0) -> range:
+def _scale_range(span: range, width: int, offset: int = 0) -> range:
     return range(offset + span.start * width, offset + span.stop * width)
 
 
 @dataclass(frozen=True, slots=True)
-class _Blocks:
-    """The columns of a quantisation block, in each kind of matrix that is cut by its inputs."""
+class _QuantBlockColumns:
+    """The width of a quantisation block, in each kind of matrix that is divided by its inputs."""
 
     attention: int = 1
     delta_net: int = 1
@@ -192,7 +187,7 @@ class RankShare:
     """Whether every rank has all of the LM head and the embedding."""
     vocab_bounds: tuple[int, ...]
     """The first token id of each rank where they divide the LM head, followed by the size of the vocabulary."""
-    blocks: _Blocks = _Blocks()
+    blocks: _QuantBlockColumns = _QuantBlockColumns()
 
     @classmethod
     def of(
@@ -220,7 +215,9 @@ class RankShare:
             tensors = (tensor for name, tensor in stored.items() if name.endswith(f".{matrix}.weight"))
             return math.lcm(BLOCK, *map(block_columns, tensors))
 
-        blocks = _Blocks(block("o_proj"), block("out_proj"), block("mlp.down_proj"), block("experts.down_proj"))
+        blocks = _QuantBlockColumns(
+            block("o_proj"), block("out_proj"), block("mlp.down_proj"), block("experts.down_proj")
+        )
         return replace(self, blocks=blocks) if self.compact else self
 
     @property
@@ -253,11 +250,8 @@ class RankShare:
         """The `bounds` of a `rank_group` in step.h."""
         config = self.config
         attention_bounds = [head * config.head_dim for head in self._head_bounds()]
-        return [
-            attention_bounds,
-            self._column_bounds(config.intermediate_size),
-            self._column_bounds(config.hidden_size),
-        ]
+        mlp_bounds = self._column_bounds(config.intermediate_size)
+        return [attention_bounds, mlp_bounds, self._column_bounds(config.hidden_size)]
 
     def sizes[Config: DecoderConfig | DrafterSizes](self, config: Config) -> Config:
         """Return the config of the smaller decoder that this rank computes."""
@@ -353,13 +347,13 @@ class RankShare:
         sizes = self.config.layer(layer) if isinstance(self.config, DecoderConfig) else self.config
         match part:
             case "q_proj" | "gate_proj":
-                return TensorCut(rows=[_scaled(self.heads, sizes.head_dim)])
+                return TensorCut(rows=[_scale_range(self.heads, sizes.head_dim)])
             case "k_proj" | "v_proj":
-                return TensorCut(rows=[_scaled(self._local_kv_heads(sizes.kv_heads), sizes.head_dim)])
+                return TensorCut(rows=[_scale_range(self._local_kv_heads(sizes.kv_heads), sizes.head_dim)])
             case "sinks":
                 return TensorCut(rows=[self.heads])
             case "o_proj":
-                return TensorCut(columns=[_scaled(self.heads, sizes.head_dim)])
+                return TensorCut(columns=[_scale_range(self.heads, sizes.head_dim)])
         return TensorCut()
 
     def _cut_experts(self, part: str) -> TensorCut:
@@ -369,7 +363,7 @@ class RankShare:
         columns = self._expert_columns(experts.width)
         if part == "down_proj":
             return TensorCut(columns=[columns])
-        return TensorCut(rows=[_scaled(columns, 1, expert * experts.width) for expert in range(experts.count)])
+        return TensorCut(rows=[_scale_range(columns, 1, expert * experts.width) for expert in range(experts.count)])
 
     def _cut_delta_net(self, part: str) -> TensorCut:
         """Keep some key heads, with their value heads and their channels of the convolution."""
@@ -378,16 +372,16 @@ class RankShare:
         assert net is not None
         key_heads = self._key_heads(net)
         if net.tiled:
-            value_heads = [_scaled(key_heads, 1, first) for first in range(0, net.value_heads, net.key_heads)]
+            value_heads = [_scale_range(key_heads, 1, first) for first in range(0, net.value_heads, net.key_heads)]
         else:
-            value_heads = [_scaled(key_heads, net.value_heads // net.key_heads)]
-        values = [_scaled(heads, net.value_dim) for heads in value_heads]
+            value_heads = [_scale_range(key_heads, net.value_heads // net.key_heads)]
+        values = [_scale_range(heads, net.value_dim) for heads in value_heads]
         match part:
             case "in_proj_qkv" | "conv1d":
                 key_channels = net.key_heads * net.key_dim
-                queries = _scaled(key_heads, net.key_dim)
-                keys = _scaled(key_heads, net.key_dim, key_channels)
-                return TensorCut(rows=[queries, keys, *(_scaled(span, 1, 2 * key_channels) for span in values)])
+                queries = _scale_range(key_heads, net.key_dim)
+                keys = _scale_range(key_heads, net.key_dim, key_channels)
+                return TensorCut(rows=[queries, keys, *(_scale_range(span, 1, 2 * key_channels) for span in values)])
             case "in_proj_z":
                 return TensorCut(rows=values)
             case "in_proj_a" | "in_proj_b" | "decay" | "dt":

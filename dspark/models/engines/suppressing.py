@@ -1,7 +1,7 @@
-"""A target that never gives the tokens which its publisher forbids: `suppress_tokens`, such as Gemma 4's `<audio|>`.
+"""Bans the tokens that a model's publisher lists in `suppress_tokens`, such as Gemma 4's `<audio|>`.
 
-Their logits are minus infinity as they leave the pass. So every sampler, every rank and the logprobs see the same row,
-a draft of such a token is rejected like any other, and a model without such tokens pays nothing.
+Their logits are set to minus infinity right after the forward pass. So all samplers, ranks and logprobs see the same
+logits, and a draft of such a token is rejected like any other. A model without such tokens is not wrapped.
 """
 
 import math
@@ -14,7 +14,7 @@ import numpy as np
 from dspark.models.segments import DeviceLogits, ForwardResult, Target
 
 
-class _Suppressing:
+class _SuppressingTarget:
     """A wrapper that masks the logits of `forward`, and delegates everything else to the target."""
 
     def __init__(self, target: Target, ids: tuple[int, ...], predicted: range) -> None:
@@ -29,17 +29,17 @@ class _Suppressing:
     def forward(self, *arguments: Any, **options: Any) -> ForwardResult:
         result = self._target.forward(*arguments, **options)
         logits = result.logits
-        best = result.best or []
+        argmaxes = result.best or []
         if not self._local_ids:
             return result
         if isinstance(logits, DeviceLogits):
             logits.ban(self._columns, has_best=not self._local_ids.isdisjoint(logits.best))
             return result
         logits[:, self._columns] = -np.inf
-        for row, token in enumerate(best):
+        for row, token in enumerate(argmaxes):  # correct the argmaxes that the pass has computed, in place
             if token in self._local_ids:
                 token = int(logits[row].argmax())
-                best[row] = token if math.isfinite(logits.item(row, token)) else -1
+                argmaxes[row] = token if math.isfinite(logits.item(row, token)) else -1
         return result
 
 
@@ -48,5 +48,5 @@ def suppressing(target: Target, ids: Sequence[int], vocab: int, predicted: range
 
     `predicted` are the ids whose logits this rank computes.
     """
-    known = tuple(token for token in ids if 0 <= token < vocab)
-    return cast(Target, _Suppressing(target, known, predicted or range(vocab))) if known else target
+    valid_ids = tuple(token for token in ids if 0 <= token < vocab)
+    return cast(Target, _SuppressingTarget(target, valid_ids, predicted or range(vocab))) if valid_ids else target

@@ -110,7 +110,7 @@ def from_hf(raw: Mapping[str, Any]) -> DecoderConfig:
     """Read a config.json. Raises ModelConfigError naming a field that is missing or asks for what is not computed."""
     family = of_directory(raw)
     with _advising_a_gguf(raw):
-        return _read(family, raw)
+        return _read_text_model(family, raw)
 
 
 def check_modelopt_file(directory: Path, raw: Mapping[str, Any]) -> None:
@@ -129,7 +129,7 @@ def _advising_a_gguf(raw: Mapping[str, Any]) -> Iterator[None]:
         raise ModelConfigError(f"{error}; {_gguf_advice(raw, is_only_quantized=is_only_quantized)}") from None
 
 
-def _read(family: ModelFamily, raw: Mapping[str, Any]) -> DecoderConfig:
+def _read_text_model(family: ModelFamily, raw: Mapping[str, Any]) -> DecoderConfig:
     if (text_model_type := family.wrappers.get(architecture_of(raw))) is None:
         return family.read(raw)
     if not isinstance(text_config := raw.get("text_config"), dict):

@@ -21,14 +21,14 @@ from dspark.models.config import (
 )
 from dspark.models.families import quantization_config
 
-Fields = Mapping[str, Any]
+Fields = Mapping[str, Any]  # a parsed config.json
 
 GGUF_EXPERTS = {
     "expert_count": "num_experts",
     "expert_used_count": "num_experts_per_tok",
     "expert_feed_forward_length": "moe_intermediate_size",
 }
-_WIDEST_WINDOW = 1 << 62
+_MAX_WINDOW_TOKENS = 1 << 62
 """The cap on a sliding window. It acts like any wider window, and fits an integer of compiled code."""
 _REFUSED_FIELD_REMEDIES = {
     "attention_bias": "use a checkpoint without biases",
@@ -80,9 +80,9 @@ class ModelFamily:
     gguf_implied: Callable[[Fields], Fields] | None = None
     """A function that returns the fields which llama.cpp derives from other fields and from the tensors' names."""
 
-    def read(self, stated: Fields) -> DecoderConfig:
+    def read(self, stated_fields: Fields) -> DecoderConfig:
         """Return the config that a config.json describes. Raises ModelConfigError that names the field."""
-        raw = {**self.defaults, **stated}
+        raw = {**self.defaults, **stated_fields}
         for name, remedy in _REFUSED_FIELD_REMEDIES.items():
             if raw.get(name) and name not in self.handled_fields:
                 raise UnsupportedError(f"{name} is not supported: {remedy}")
@@ -92,32 +92,31 @@ class ModelFamily:
         if raw.get(name, supported_activation) != supported_activation:
             raise UnsupportedError(f"{name} {raw[name]!r} is not supported: only {supported_activation} is")
         with fields_of("config.json"):
-            return self.configure(rotary.configured(_sizes(raw), raw, partial=self.partial_rotation), raw)
+            return self.configure(rotary.configured(_read_llama_config(raw), raw, partial=self.partial_rotation), raw)
 
 
-def windows(config: DecoderConfig, raw: Fields, slides: Callable[[int], bool]) -> tuple[int, ...]:
-    """Read `DecoderConfig.windows`. Without `layer_types`, `slides` says whether a layer has a sliding window."""
+def windows(config: DecoderConfig, raw: Fields, has_window: Callable[[int], bool]) -> tuple[int, ...]:
+    """Read `DecoderConfig.windows`. Without `layer_types`, `has_window` says whether a layer has a sliding window."""
     layer_types = raw.get("layer_types")
-    if layer_types and (
-        len(layer_types) != config.layers or set(layer_types) - {"full_attention", "sliding_attention"}
-    ):
+    known_types = {"full_attention", "sliding_attention"}
+    if layer_types and (len(layer_types) != config.layers or set(layer_types) - known_types):
         raise ModelConfigError(f"layer_types must be full_attention or sliding_attention, {config.layers} times")
-    window_tokens = min(integer(raw, "sliding_window"), _WIDEST_WINDOW) if raw.get("sliding_window") else 0
+    window_tokens = min(integer(raw, "sliding_window"), _MAX_WINDOW_TOKENS) if raw.get("sliding_window") else 0
     if window_tokens < 0:
         raise ModelConfigError(f"sliding_window {window_tokens} must be positive")
-    sliding = (
-        [kind == "sliding_attention" for kind in layer_types] if layer_types else map(slides, range(config.layers))
-    )
-    layer_windows = tuple(window_tokens if layer_slides else 0 for layer_slides in sliding)
+    if layer_types:
+        layer_windows = tuple(window_tokens if kind == "sliding_attention" else 0 for kind in layer_types)
+    else:
+        layer_windows = tuple(window_tokens if has_window(layer) else 0 for layer in range(config.layers))
     return layer_windows if any(layer_windows) else ()
 
 
 def experts(
-    raw: Fields, active: str = "num_experts_per_tok", width: str = "intermediate_size", **more: Any
+    raw: Fields, active: str = "num_experts_per_tok", width: str = "intermediate_size", **moe_fields: Any
 ) -> MoeConfig:
-    """Read the MoE configuration. `active` and `width` name the family's fields, and `more` goes to `MoeConfig`."""
+    """Read the MoE configuration. `active` and `width` are field names, and `moe_fields` go to `MoeConfig`."""
     count = integer(raw, "num_local_experts" if "num_local_experts" in raw else "num_experts")
-    return MoeConfig(count, integer(raw, active), integer(raw, width), **more)
+    return MoeConfig(count, integer(raw, active), integer(raw, width), **moe_fields)
 
 
 def refuse_windows(raw: Fields) -> None:
@@ -126,7 +125,7 @@ def refuse_windows(raw: Fields) -> None:
         raise ModelConfigError("use_sliding_window, layer_types: sliding-window layers do not go with this family")
 
 
-def _sizes(raw: Fields) -> DecoderConfig:
+def _read_llama_config(raw: Fields) -> DecoderConfig:
     heads = integer(raw, "num_attention_heads")
     hidden = integer(raw, "hidden_size")
     if heads < 1:

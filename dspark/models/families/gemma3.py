@@ -1,4 +1,7 @@
-"""Gemma 3 for text: five of six layers have a window and angles of their own, and a layer norms its outputs too."""
+"""Reads the configuration and tensor names of Gemma 3's text model, from a config.json (`raw`) or a GGUF.
+
+Five of six layers have a sliding window, with a separate RoPE base. The outputs of attention and MLP are normed too.
+"""
 
 from dataclasses import replace
 
@@ -12,7 +15,7 @@ DEFAULTS = {
     "max_position_embeddings": 131_072,
     "tie_word_embeddings": True,
 }
-"""Google's multimodal configs leave out what has its default."""
+"""The defaults that Gemma 3 and 4 share. Google's multimodal configs omit the fields that have their default."""
 NORMS = {
     "post_attention_layernorm": "attention_output_norm",
     "pre_feedforward_layernorm": "post_attention_layernorm",
@@ -22,10 +25,10 @@ GGUF_NORMS = {"post_attention_norm": "attention_output_norm", "post_ffw_norm": "
 
 
 def configure(config: DecoderConfig, raw: Fields) -> DecoderConfig:
-    local = (raw.get("rope_parameters") or {}).get("sliding_attention") or {}
-    if local.get("rope_type", "default") != "default":
+    sliding_rope = (raw.get("rope_parameters") or {}).get("sliding_attention") or {}
+    if sliding_rope.get("rope_type", "default") != "default":
         raise UnsupportedError("rope_parameters.sliding_attention.rope_type is not supported: only default is")
-    pattern = positive(raw, "sliding_window_pattern", 6)
+    full_attention_interval = positive(raw, "sliding_window_pattern", 6)
     return replace(
         config,
         qk_norm=True,
@@ -34,13 +37,13 @@ def configure(config: DecoderConfig, raw: Fields) -> DecoderConfig:
         image_attention="all_layers",
         embedding_scale=config.hidden_size**0.5,
         query_scale=(config.head_dim / positive(raw, "query_pre_attn_scalar", 256)) ** 0.5,
-        windows=windows(config, raw, lambda layer: (layer + 1) % pattern != 0),
-        window_rope_theta=positive(local, "rope_theta", positive(raw, "rope_local_base_freq", 1e4)),
+        windows=windows(config, raw, lambda layer: (layer + 1) % full_attention_interval != 0),
+        window_rope_theta=positive(sliding_rope, "rope_theta", positive(raw, "rope_local_base_freq", 1e4)),
     )
 
 
 def _gguf_implied(raw: Fields) -> Fields:
-    """The file does not state the scale of the queries. It differs in the 27B model, which has 62 layers."""
+    """Derive the scale of the queries, which a GGUF does not state. It differs in the 27B model, with 62 layers."""
     is_27b = raw["num_hidden_layers"] == 62
     return {"query_pre_attn_scalar": raw["hidden_size"] // raw["num_attention_heads"] if is_27b else raw["head_dim"]}
 

@@ -17,7 +17,7 @@ from dspark.models.families import gemma3
 from dspark.models.families.family import GGUF_EXPERTS, Fields, ModelFamily, experts
 
 _PER_LAYER_INPUT_FIELD = "hidden_size_per_layer_input"
-_ROPE = {
+_DEFAULT_ROPE_PARAMETERS = {
     "sliding_attention": {"rope_theta": 1e4},
     "full_attention": {"rope_type": "proportional", "partial_rotary_factor": 0.25, "rope_theta": 1e6},
 }
@@ -27,9 +27,10 @@ def configure(config: DecoderConfig, raw: Fields) -> DecoderConfig:
     if raw.get("use_bidirectional_attention") not in (None, "vision"):
         raise UnsupportedError("use_bidirectional_attention is not supported: use a model that generates text")
     config = gemma3.configure(config, raw)
+    # The last layer always has full attention.
     config = replace(config, windows=(*config.windows[:-1], 0) if any(config.windows[:-1]) else ())
     window_heads = (config.kv_heads, config.head_dim)
-    kv_heads, head_dim = _full_heads(config, raw)
+    kv_heads, head_dim = _read_full_attention_heads(config, raw)
     is_unified = "unified" in raw.get("model_type", "")
     config = replace(
         config,
@@ -53,7 +54,7 @@ def configure(config: DecoderConfig, raw: Fields) -> DecoderConfig:
     return rotary.configured(config, raw)
 
 
-def _full_heads(config: DecoderConfig, raw: Fields) -> tuple[int, int]:
+def _read_full_attention_heads(config: DecoderConfig, raw: Fields) -> tuple[int, int]:
     """Return `kv_heads` and `head_dim` of the layers with full attention.
 
     Google's configs have two fields for them, whereas transformers saves the table `per_layer_config`.
@@ -78,16 +79,13 @@ def _full_heads(config: DecoderConfig, raw: Fields) -> tuple[int, int]:
 
 
 def _gguf_implied(raw: Fields) -> Fields:
-    """Derive config.json's fields from a GGUF, which has lists for what differs by layer.
-
-    The last layer always has full attention.
-    """
+    """Derive config.json's fields from a GGUF, which has lists for what differs by layer."""
     sliding_flags = raw["sliding_window_pattern"]
     kv_heads, mlp_widths = (
         value if isinstance(value, list) else [value]
         for value in (raw["num_key_value_heads"], raw["intermediate_size"])
     )
-    full_attention_fields = {"num_key_value_heads": kv_heads[-1], "head_dim": raw["head_dim"]}
+    full_attention_fields = {"num_key_value_heads": kv_heads[-1], "head_dim": raw["head_dim"]}  # as in the last layer
     return {
         "layer_types": ["sliding_attention" if is_sliding else "full_attention" for is_sliding in sliding_flags],
         "sliding_window_pattern": None,
@@ -121,7 +119,7 @@ FAMILY = ModelFamily(
         "global_head_dim": 512,
         "sliding_window": 512,
         "num_kv_shared_layers": 0,
-        "rope_parameters": _ROPE,
+        "rope_parameters": _DEFAULT_ROPE_PARAMETERS,
         _PER_LAYER_INPUT_FIELD: 256,
     },
     activation=gemma3.FAMILY.activation,

@@ -9,7 +9,7 @@ import re
 from dspark.process.installation import packages
 
 _TASK_SUFFIX = re.compile(r"(ForCausalLM|ForConditionalGeneration|LMHeadModel|Model)$")
-_NAMES = """
+_CONVERTIBLE_NAMES = """
     Afmoe Apertus Arcee Arctic AudioFlamingo3 BaiChuan Baichuan BailingMoe BailingMoeV2 BailingMoeV3 BailingMoeV3VL
     Bamba Beam BitNet Bitnet Bloom Chameleon ChatGLM CodeShell CogVLM Cohere Cohere2 Cohere2Moe Dbrx DeciLM Deepseek
     DeepseekOCR DeepseekV2 DeepseekV3 DeepseekV32 DeepseekV4 DeepseekV41 DomynEdge Dots1 Dots3Note Dots3NoteText DotsOCR
@@ -29,7 +29,7 @@ _NAMES = """
     StableLm StableLMEpoch Starcoder2 Step3p5 Step3p7 StepVL Talkie UnlimitedOCR VibeVoiceAsr VLlama3 Voxtral
     VoxtralRealtime Xing4_0 Xverse Youtu YoutuVL Zaya
 """
-CONVERTIBLE = frozenset(_NAMES.split())
+CONVERTIBLE = frozenset(_CONVERTIBLE_NAMES.split())
 """The text generators that the pinned llama.cpp converts, by their classes' names without the task.
 
 `tests/dspark/models/test_beside_llama_cpp.py` compares them with its converter.

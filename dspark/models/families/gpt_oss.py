@@ -1,14 +1,9 @@
-"""gpt-oss: experts in MXFP4 with a clamped activation, biases throughout, sinks, and a window in every other layer."""
+"""Reads the config of gpt-oss: MXFP4 experts with a clamped SwiGLU, biases, attention sinks and sliding windows."""
 
 from dataclasses import replace
 
 from dspark.models import rotary
-from dspark.models.config import (
-    DecoderConfig,
-    UnsupportedError,
-    UnsupportedQuantizationError,
-    positive,
-)
+from dspark.models.config import DecoderConfig, UnsupportedError, UnsupportedQuantizationError, positive
 from dspark.models.families.family import GGUF_EXPERTS, Fields, ModelFamily, experts, windows
 
 _YARN = {"rope_type": "yarn", "factor": 32.0, "truncate": False, "original_max_position_embeddings": 4096}
@@ -41,7 +36,7 @@ FAMILY = ModelFamily(
     defaults={"attention_bias": True, "rope_theta": 15e4, "rms_norm_eps": 1e-5, "head_dim": 64, "sliding_window": 128},
     renamed={
         "self_attn.sinks": "self_attn.sinks",
-        "mlp.experts.gate_up_proj": "mlp.experts.alternating",
+        "mlp.experts.gate_up_proj": "mlp.experts.alternating",  # gate and up rows alternate
         "mlp.experts.gate_up_proj_bias": "mlp.experts.alternating.bias",
         "mlp.experts.down_proj": "mlp.experts.down_proj",
         "mlp.experts.down_proj_bias": "mlp.experts.down_proj.bias",

@@ -1,4 +1,4 @@
-"""Granite 3 and 4 without Mamba layers: a Llama with four multipliers, dense or MoE."""
+"""Reads the config of Granite 3 and 4 without Mamba layers: a dense or MoE Llama with four scaling factors."""
 
 from dataclasses import replace
 
@@ -9,18 +9,18 @@ _HYBRID = "GraniteMoeHybridForCausalLM"
 
 
 def configure(config: DecoderConfig, raw: Fields) -> DecoderConfig:
-    rotates = raw.get("rotates", True)
+    has_rope = raw.get("rotates", True)  # only a GGUF has this field, through `gguf_fields`
     if _HYBRID in raw.get("architectures", ()):
         if set(raw.get("layer_types") or ["mamba"]) - {"attention", "full_attention"}:
             raise UnsupportedError("layer_types: Mamba layers are not supported: use a Granite without -h- in its name")
-        rotates = raw.get("position_embedding_type") == "rope"
-    shared = integer(raw, "shared_intermediate_size") if raw.get("shared_intermediate_size") else 0
-    mixture = experts(raw) if raw.get("num_local_experts") or raw.get("num_experts") else None
+        has_rope = raw.get("position_embedding_type") == "rope"
+    shared_expert_width = integer(raw, "shared_intermediate_size") if raw.get("shared_intermediate_size") else 0
+    moe = experts(raw) if raw.get("num_local_experts") or raw.get("num_experts") else None
     return replace(
         config,
-        experts=mixture,
-        intermediate_size=shared if shared or mixture else config.intermediate_size,
-        unrotated_layers=() if rotates else tuple(range(config.layers)),
+        experts=moe,
+        intermediate_size=shared_expert_width if shared_expert_width or moe else config.intermediate_size,
+        unrotated_layers=() if has_rope else tuple(range(config.layers)),
         embedding_scale=positive(raw, "embedding_multiplier", 1),
         image_embedding_scale=positive(raw, "embedding_multiplier", 1),
         query_scale=positive(raw, "attention_multiplier", 1) * config.head_dim**0.5,

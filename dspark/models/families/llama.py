@@ -1,4 +1,4 @@
-"""Llama 1 to 3.x, and the models of its shape, such as SmolLM2 and TinyLlama."""
+"""The family of Llama 1 to 3.x, and of models with the same architecture, such as SmolLM2 and TinyLlama."""
 
 from dspark.models.config import DecoderConfig
 from dspark.models.families.family import Fields, ModelFamily, refuse_windows

@@ -1,4 +1,4 @@
-"""Mistral: a Llama whose layers may have a sliding window. Its GGUFs call themselves llama or mistral3."""
+"""The Mistral family: a Llama whose layers may have a sliding window. Its GGUFs belong to the Llama family."""
 
 from dataclasses import replace
 

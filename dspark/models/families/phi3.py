@@ -1,4 +1,4 @@
-"""Phi-3, Phi-3.5 and Phi-4: q, k and v lie in one tensor, and so do gate and up."""
+"""The family of Phi-3, Phi-3.5 and Phi-4, whose files fuse the QKV projections, and the gate and up projections."""
 
 from dataclasses import replace
 

@@ -1,4 +1,4 @@
-"""Qwen2 and Qwen2.5: queries, keys and values have biases."""
+"""The family of Qwen2 and Qwen2.5: a Llama whose query, key and value projections have biases."""
 
 from dataclasses import replace
 
@@ -7,11 +7,11 @@ from dspark.models.families.family import Fields, ModelFamily, windows
 
 
 def configure(config: DecoderConfig, raw: Fields) -> DecoderConfig:
-    return replace(config, qkv_bias=True, windows=upper_windows(config, raw))
+    return replace(config, qkv_bias=True, windows=read_qwen_windows(config, raw))
 
 
-def upper_windows(config: DecoderConfig, raw: Fields) -> tuple[int, ...]:
-    """Qwen's configs name a window even where they do not use it."""
+def read_qwen_windows(config: DecoderConfig, raw: Fields) -> tuple[int, ...]:
+    """Return the layers' sliding windows. Qwen's configs state a window size even if they do not use it."""
     if not raw.get("use_sliding_window"):
         return ()
     return windows(config, {"sliding_window": 4096, **raw}, lambda layer: layer >= raw.get("max_window_layers", 28))

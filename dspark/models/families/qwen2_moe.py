@@ -1,4 +1,4 @@
-"""Qwen2-MoE: routed experts, and a shared expert whose output is gated."""
+"""The Qwen2-MoE family, which has routed experts, and a shared expert whose output is gated."""
 
 from dataclasses import replace
 
@@ -10,12 +10,12 @@ def configure(config: DecoderConfig, raw: Fields) -> DecoderConfig:
     return replace(
         config,
         qkv_bias=bool(raw.get("qkv_bias", True)),
-        experts=replace(mixture(raw), shared_gate=True),
+        experts=replace(read_moe_config(raw), shared_gate=True),
         intermediate_size=integer(raw, "shared_expert_intermediate_size"),
     )
 
 
-def mixture(raw: Fields) -> MoeConfig:
+def read_moe_config(raw: Fields) -> MoeConfig:
     """Read the MoE configuration of a Qwen model. All of them have experts in every layer."""
     refuse_windows(raw)
     if raw.get("mlp_only_layers") or raw.get("decoder_sparse_step", 1) != 1:

@@ -20,7 +20,7 @@ from dspark.models.families.family import Fields, ModelFamily
 
 _LINEAR = "linear_attention"
 _FULL = "full_attention"
-_DELTA_NET = {
+_DELTA_NET_DEFAULTS = {
     "linear_num_key_heads": 16,
     "linear_num_value_heads": 32,
     "linear_key_head_dim": 128,
@@ -28,7 +28,7 @@ _DELTA_NET = {
     "linear_conv_kernel_dim": 4,
 }
 """The fields of config.json with their defaults, in the order of `DeltaNet`'s fields."""
-_MROPE_SECTION = (11, 11, 10)
+_DEFAULT_MROPE_SECTION = (11, 11, 10)
 
 
 def configure(config: DecoderConfig, raw: Fields) -> DecoderConfig:
@@ -36,7 +36,7 @@ def configure(config: DecoderConfig, raw: Fields) -> DecoderConfig:
         raise UnsupportedError("attn_output_gate false is not supported: use a model with the gate")
     if raw.get("output_gate_type") not in (None, "silu", "swish"):
         raise UnsupportedError(f"output_gate_type {raw['output_gate_type']!r} is not supported: only swish is")
-    key_heads, value_heads, key_dim, value_dim, convolution = (integer(raw, field) for field in _DELTA_NET)
+    key_heads, value_heads, key_dim, value_dim, convolution = (integer(raw, field) for field in _DELTA_NET_DEFAULTS)
     layers = recurrent_layers(config.layers, raw)
     tiled = bool(raw.get("tiled_value_heads"))
     net = DeltaNet(layers, key_heads, value_heads, key_dim, value_dim, convolution, tiled) if layers else None
@@ -46,10 +46,12 @@ def configure(config: DecoderConfig, raw: Fields) -> DecoderConfig:
 def _mrope_section(raw: Fields) -> tuple[int, ...]:
     """Return the frequencies per axis. A GGUF has a fourth axis, which gets none."""
     rope = {**raw, **(raw.get("rope_parameters") or {}), **(raw.get("rope_scaling") or {})}
-    section = tuple(number(int, "mrope_section", count) for count in rope.get("mrope_section") or _MROPE_SECTION)
-    if len(section) < len(_MROPE_SECTION) or min(section) < 0:
+    section = tuple(
+        number(int, "mrope_section", count) for count in rope.get("mrope_section") or _DEFAULT_MROPE_SECTION
+    )
+    if len(section) < len(_DEFAULT_MROPE_SECTION) or min(section) < 0:
         raise ModelConfigError(f"mrope_section must count the frequencies of three axes, it is {list(section)}")
-    return section[: len(_MROPE_SECTION)]
+    return section[: len(_DEFAULT_MROPE_SECTION)]
 
 
 def recurrent_layers(layers: int, raw: Fields) -> tuple[int, ...]:
@@ -84,7 +86,7 @@ FAMILY = ModelFamily(
     configure,
     wrappers={"Qwen3_5ForConditionalGeneration": "qwen3_5_text"},
     defaults={
-        **_DELTA_NET,
+        **_DELTA_NET_DEFAULTS,
         "vocab_size": 248_320,
         "num_attention_heads": 16,
         "num_key_value_heads": 4,

@@ -7,14 +7,14 @@ from dspark.models.families import qwen2_moe, qwen3_5
 from dspark.models.families.family import Fields
 
 _FUSED = {name: name for name in ("mlp.experts.gate_up_proj", "mlp.experts.down_proj")}
-"""All experts of a layer in one tensor, whose name does not end in `.weight`."""
+"""The tensors with all experts of a layer. They keep their names, but must be listed because they lack `.weight`."""
 
 
 def configure(config: DecoderConfig, raw: Fields) -> DecoderConfig:
-    """Its router always renormalises, whatever the config says."""
+    """Add the experts to Qwen3.5's config. The top-k routing weights always sum to 1, whatever the config says."""
     return replace(
         qwen3_5.configure(config, raw),
-        experts=replace(qwen2_moe.mixture(raw), shared_gate=True, softmax_of_all=False),
+        experts=replace(qwen2_moe.read_moe_config(raw), shared_gate=True, softmax_of_all=False),
         intermediate_size=integer(raw, "shared_expert_intermediate_size"),
     )
 

@@ -56,14 +56,13 @@ _GGUF_OPTIONAL = ("ple.layers", "ple.image_token_id")
 def configure(config: DecoderConfig, raw: Fields) -> DecoderConfig:
     return replace(
         qwen4.configure(config, raw),
-        experts=replace(qwen2_moe.mixture(raw), shared_gate=True),
+        experts=replace(qwen2_moe.read_moe_config(raw), shared_gate=True),
         intermediate_size=integer(raw, "shared_expert_intermediate_size"),
-        ngrams=_ngrams(config, raw),
+        ngrams=_read_ngram_config(config, raw),
     )
 
 
-def _ngrams(config: DecoderConfig, raw: Fields) -> NgramConfig | None:
-    """Read the fields of the n-gram table, which transformers calls PLE (per-layer embedding)."""
+def _read_ngram_config(config: DecoderConfig, raw: Fields) -> NgramConfig | None:
     layer_ids = sorted(set(raw.get("ple_layer_ids") or ()))
     if not layer_ids:
         return None
@@ -101,7 +100,7 @@ def _gguf_implied(raw: Fields) -> Fields:
         if field not in raw and key not in _GGUF_OPTIONAL and (has_table or not is_table_key):
             raise ModelConfigError(f"the GGUF metadata lacks qwen4exp.{key}")
     implied = {**qwen3_5.gguf_implied(raw), "output_gate_type": "sigmoid"}
-    implied["indexer_compress_ratio"] = _block_tokens({**FAMILY.defaults, **raw, **implied})
+    implied["indexer_compress_ratio"] = _read_block_tokens({**FAMILY.defaults, **raw, **implied})
     if "shared_expert_intermediate_size" not in raw:
         implied["shared_expert_intermediate_size"] = raw["intermediate_size"]
     if has_table:
@@ -110,7 +109,7 @@ def _gguf_implied(raw: Fields) -> Fields:
     return implied
 
 
-def _block_tokens(raw: Fields) -> int:
+def _read_block_tokens(raw: Fields) -> int:
     """Return the indexer's block size, which a GGUF states for each layer."""
     layers = integer(raw, "num_hidden_layers")
     check_sizes(num_hidden_layers=layers)

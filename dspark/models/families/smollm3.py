@@ -1,4 +1,4 @@
-"""SmolLM3: a Llama in which every fourth layer has no rotary embedding."""
+"""The SmolLM3 family: a Llama in which every fourth layer has no rotary embedding."""
 
 from dataclasses import replace
 
@@ -10,11 +10,11 @@ def configure(config: DecoderConfig, raw: Fields) -> DecoderConfig:
     refuse_windows(raw)
     layers = range(config.layers)
     interval = positive(raw, "no_rope_layer_interval", 4)
-    # Despite its name, the list has 1 for a layer that rotates.
-    rotates = raw.get("no_rope_layers") or [(layer + 1) % interval for layer in layers]
-    if len(rotates) < config.layers:
-        raise ModelConfigError(f"no_rope_layers has {len(rotates)} entries for {config.layers} layers")
-    return replace(config, unrotated_layers=tuple(layer for layer in layers if not rotates[layer]))
+    # Despite its name, the list has 1 for a layer with RoPE.
+    has_rope = raw.get("no_rope_layers") or [(layer + 1) % interval for layer in layers]
+    if len(has_rope) < config.layers:
+        raise ModelConfigError(f"no_rope_layers has {len(has_rope)} entries for {config.layers} layers")
+    return replace(config, unrotated_layers=tuple(layer for layer in layers if not has_rope[layer]))
 
 
 FAMILY = ModelFamily(

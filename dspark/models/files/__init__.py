@@ -1,1 +1,1 @@
-"""Reads the bytes of model files: directories and GGUFs."""
+"""Reads model files, from Hugging Face directories and GGUFs. Engines see them through `target_source.py`."""

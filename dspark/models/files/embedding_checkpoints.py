@@ -24,10 +24,12 @@ def lacks_lm_head(raw: Mapping[str, Any]) -> bool:
 
 
 def _with_lm_head(raw: Mapping[str, Any]) -> Mapping[str, Any]:
-    """Turn a class such as Qwen3Model into that of its family's language models. Any other `raw` is returned itself."""
+    """Return a copy of a config.json with a class such as Qwen3Model renamed to Qwen3ForCausalLM, or else `raw`."""
     architecture = families.architecture_of(raw)
     language_model = f"{architecture.removesuffix('Model')}ForCausalLM"
-    is_known = architecture.endswith("Model") and any(one.architecture == language_model for one in families.FAMILIES)
+    is_known = architecture.endswith("Model") and any(
+        family.architecture == language_model for family in families.FAMILIES
+    )
     return {**raw, "architectures": [language_model]} if is_known else raw
 
 
@@ -45,7 +47,7 @@ def read_config(raw: Mapping[str, Any]) -> encoder_files.EncoderConfig | Decoder
 
 
 def read_decoder_tensors(folder: Path, config: DecoderConfig) -> dict[str, StoredTensor]:
-    """Map a decoder's tensors. Without an LM head, it is saved without the prefix `model.`."""
+    """Memory-map a decoder's tensors, and add the prefix `model.`, which a checkpoint without an LM head lacks."""
     located = {}
     for file in weight_files(folder):
         for name, tensor in safetensors_file.raw(file).items():

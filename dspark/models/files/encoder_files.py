@@ -22,7 +22,7 @@ from dspark.native.step_library import BLOCK, MAX_HEAD_DIM
 GGUF_ARCHITECTURE = "bert"
 """The architecture of RoBERTa's GGUFs too."""
 _ENCODER_ARCHITECTURE = re.compile(r"(Bert|Roberta|XLMRoberta|Camembert)(Model|ForMaskedLM|ForSequenceClassification)")
-_GGUF_STEMS = {
+_GGUF_NAME_BY_MODULE = {
     "embeddings.word_embeddings": "token_embd",
     "embeddings.position_embeddings": "position_embd",
     "embeddings.token_type_embeddings": "token_types",
@@ -58,8 +58,6 @@ _MAX_LAYERS = 1 << 12
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class EncoderConfig:
-    """The sizes of an encoder."""
-
     hidden_size: int
     intermediate_size: int
     layers: int
@@ -124,17 +122,17 @@ def read_checkpoint(folder: Path, config: EncoderConfig) -> dict[str, StoredTens
         for name, tensor in safetensors_file.raw(file).items():
             if not _UNUSED_TENSOR.match(name):
                 tensors[_to_gguf_name(name)] = safetensors_file.as_stored(file, name, tensor)[1]
-    _check_tensors(config, tensors, may_lack=())
+    _check_tensors(config, tensors, optional_suffixes=())
     return tensors
 
 
 def _to_gguf_name(name: str) -> str:
     match = _CHECKPOINT_NAME.fullmatch(name)
-    if match is None or match[2] not in _GGUF_STEMS:
+    if match is None or match[2] not in _GGUF_NAME_BY_MODULE:
         return name
     layer, stem, suffix = match.groups()
     prefix = f"blk.{layer}." if layer else ""
-    return f"{prefix}{_GGUF_STEMS[stem]}.{_OLD_SUFFIXES.get(suffix, suffix)}"
+    return f"{prefix}{_GGUF_NAME_BY_MODULE[stem]}.{_OLD_SUFFIXES.get(suffix, suffix)}"
 
 
 def read_gguf(file: GgufContainer) -> tuple[EncoderConfig, dict[str, StoredTensor]]:
@@ -143,7 +141,7 @@ def read_gguf(file: GgufContainer) -> tuple[EncoderConfig, dict[str, StoredTenso
     # The converter has cut RoBERTa's unused positions off.
     config = _read_sizes(raw, padding_id=None, has_classifier=False)
     tensors = {name: file.stored(name) for name in file.tensors}
-    _check_tensors(config, tensors, may_lack=(".bias", "token_types.weight"))
+    _check_tensors(config, tensors, optional_suffixes=(".bias", "token_types.weight"))
     return config, tensors
 
 
@@ -155,11 +153,13 @@ def list_classifier_layers(tensors: Mapping[str, StoredTensor]) -> tuple[DenseLa
     )
 
 
-def _check_tensors(config: EncoderConfig, tensors: Mapping[str, StoredTensor], may_lack: tuple[str, ...]) -> None:
+def _check_tensors(
+    config: EncoderConfig, tensors: Mapping[str, StoredTensor], optional_suffixes: tuple[str, ...]
+) -> None:
     """Raise ModelConfigError for a tensor that is missing, misshapen or left over."""
     shapes = list_shapes(config, tensors)
     for name, shape in shapes.items():
-        if name not in tensors and not name.endswith(may_lack):
+        if name not in tensors and not name.endswith(optional_suffixes):
             raise ModelConfigError(f"the encoder lacks the tensor {name}")
         if name in tensors and tensors[name].shape != shape:
             raise ModelConfigError(f"{name} has the shape {list(tensors[name].shape)} instead of {list(shape)}")

@@ -49,9 +49,11 @@ class EncoderTokenizer:
         ids = example.ids
         text_positions = [position for position, is_special in enumerate(example.special_tokens_mask) if not is_special]
         if text_positions:
-            query, document = text_positions[: len(text_positions) // 2], text_positions[len(text_positions) // 2 :]
+            half = len(text_positions) // 2
+            query, document = text_positions[:half], text_positions[half:]
             middle = ids[query[-1] + 1 : document[0]]
             pair_format = PairFormat(ids[: query[0]], middle, ids[document[-1] + 1 :], any(example.type_ids))
+            # The format must reproduce the example.
             text_ids = self.encode("a", add_special=False)
             joined = pair_format.join(text_ids, text_ids)
             first_length = joined.second_type_start or len(joined)
@@ -64,14 +66,14 @@ class EncoderTokenizer:
 def from_directory(folder: Path, *, lowercases: bool) -> EncoderTokenizer:
     """Load a checkpoint's tokenizer. Raises ModelConfigError."""
     tokenizer = stored_tokenizer(folder)
-    _apply_class(tokenizer, tokenizer_config(folder))
+    _apply_tokenizer_config(tokenizer, tokenizer_config(folder))
     if lowercases:
         later_steps = [] if tokenizer.normalizer is None else [tokenizer.normalizer]
         tokenizer.normalizer = normalizers.Sequence([normalizers.Lowercase(), *later_steps])
     return EncoderTokenizer(tokenizer)
 
 
-def _apply_class(tokenizer: Tokenizer, config: Mapping[str, Any]) -> None:
+def _apply_tokenizer_config(tokenizer: Tokenizer, config: Mapping[str, Any]) -> None:
     """Let tokenizer_config.json override tokenizer.json as it does in transformers. The two files can disagree."""
     class_name = str(config.get("tokenizer_class")).removesuffix("Fast")
     if class_name == "BertTokenizer" and isinstance(tokenizer.model, models.WordPiece):

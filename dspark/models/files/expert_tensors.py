@@ -27,6 +27,7 @@ _FLOATS = (Kind.F32, Kind.F16, Kind.BF16)
 
 
 def _expert_reader(tensor: StoredTensor) -> Callable[[int], np.ndarray]:
+    """Return a function that gives the bytes of one expert's matrix, by the expert's index."""
     if isinstance(tensor.storage, StackedTensors):
         return tensor.storage.matrix
     return tensor.storage.reshape(*tensor.shape[:2], -1).__getitem__
@@ -39,7 +40,7 @@ def joined(tensor: StoredTensor, count: int, outputs: slice = slice(None)) -> St
     """
     if tensor.shape[:1] != (count,) or len(tensor.shape) not in (2, 3):
         return tensor
-    if len(tensor.shape) == 2:
+    if len(tensor.shape) == 2:  # biases
         return from_floats(as_floats(tensor).reshape(tensor.shape)[:, outputs].flatten())
     rows = len(range(tensor.shape[1])[outputs])
     shape = (count * rows, tensor.shape[2])
@@ -78,17 +79,16 @@ def stacked(tensors: Mapping[str, StoredTensor]) -> dict[str, StoredTensor]:
     return other_tensors | {name: _stack(name, experts) for name, experts in experts_by_name.items()}
 
 
+def _have_same_layout(expert: StoredTensor, first: StoredTensor) -> bool:
+    has_same_format = (expert.kind, expert.shape) == (first.kind, first.shape)
+    return len(expert.shape) == 2 and has_same_format and (expert.factors is None) == (first.factors is None)
+
+
 def _stack(name: str, experts: Mapping[int, StoredTensor]) -> StoredTensor:
     first = experts.get(0)
     for index in range(len(experts)):
         expert = experts.get(index)
-        if (
-            expert is None
-            or first is None
-            or len(expert.shape) != 2
-            or (expert.kind, expert.shape) != (first.kind, first.shape)
-            or (expert.factors is None) != (first.factors is None)
-        ):
+        if expert is None or first is None or not _have_same_layout(expert, first):
             raise ModelConfigError(f"{name} of expert {index} is missing or unlike the others: fetch the weights again")
     count = len(experts)
     outputs, inputs = experts[0].shape

@@ -1,4 +1,4 @@
-"""Caches what was computed from all bytes of large files, so that only the first start with a file reads it whole.
+"""Caches results that need every byte of large files, such as digests, so that only the first start reads them whole.
 
 An entry belongs to the *versions* of its files. A version includes the time of the last status change (ctime), which
 every write advances and no program can set back. So an overwrite that keeps size and modification time is a miss too.
@@ -60,7 +60,7 @@ def cached(kind: str, files: Sequence[int | Path], compute: Callable[[], str]) -
         return msgspec.json.decode((folder() / name).read_bytes(), type=str)
 
     for version in versions:
-        _await_next_tick(version)
+        _wait_for_next_tick(version)
     result = compute()
     if versions == list(map(FileVersion.of, files)):
         _in_memory[name] = result
@@ -69,7 +69,7 @@ def cached(kind: str, files: Sequence[int | Path], compute: Callable[[], str]) -
     return result
 
 
-def _await_next_tick(version: FileVersion) -> None:
+def _wait_for_next_tick(version: FileVersion) -> None:
     """Wait until a write would give the file another version. Two writes within one tick of the clock get one time."""
     tick_s = _CLOCK_TICK_S if version.changed_ns % 10**9 else _COARSE_CLOCK_TICK_S
     age_s = time.time() - version.changed_ns / 1e9

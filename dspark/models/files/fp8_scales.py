@@ -1,6 +1,6 @@
-"""Relates the scales of an FP8 matrix to its weights, and chooses the 16-bit format that their products are kept in.
+"""Maps the scales of an FP8 matrix to its weights, and chooses fp16 or bf16 for the dequantised matrix.
 
-A scale for the whole tensor, one for each row and one for each block are all a grid of blocks here.
+Per-tensor, per-row and per-block scales are all represented as a grid of blocks.
 """
 
 import math
@@ -14,8 +14,8 @@ from dspark.models.families.quantization_config import BlockSize
 
 _MAX_FP8 = 448.0
 _MAX_FP16 = 65504.0
-_MIN_BOUND_FOR_FP16 = 2.0**-12
-"""The bound on a matrix's weights below which most are subnormal in fp16, and keep fewer bits than in bf16."""
+_FP16_UNDERFLOW_BOUND = 2.0**-12
+"""If a matrix's largest weight is below this, most are subnormal in fp16, and keep fewer bits than in bf16."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,9 +29,9 @@ class ScaleGrid:
 
     @classmethod
     def fit(cls, scales: np.ndarray, rows: int, columns: int, block_sizes: Iterable[BlockSize]) -> ScaleGrid | None:
-        """Return the grid that scales of this shape make over a matrix, or None if they make none.
+        """Return the grid of these scales over a matrix of `rows` by `columns`, or None if their shape does not fit.
 
-        Blocks must have one of `block_sizes`, which the config states, and the shape must tell which.
+        Blocks must have one of `block_sizes`, which the config states, and exactly one of them must fit.
         """
         if scales.size == 1:
             return cls(scales.reshape(1, 1), rows, columns)
@@ -55,6 +55,6 @@ class ScaleGrid:
 
     def choose_16_bit_format(self) -> Kind:
         """Return fp16, which has three more bits than bf16, unless the weights may lie outside its range."""
-        bound = _MAX_FP8 * float(self.scales.max())
-        is_outside = bound > _MAX_FP16 or 0 < bound < _MIN_BOUND_FOR_FP16
+        max_weight = _MAX_FP8 * float(self.scales.max())
+        is_outside = max_weight > _MAX_FP16 or 0 < max_weight < _FP16_UNDERFLOW_BOUND
         return Kind.BF16 if is_outside else Kind.F16

@@ -66,10 +66,11 @@ def read(family: ModelFamily, prefix: str, metadata: Fields, tensors: Mapping[st
     if "expert_feed_forward_length" in metadata:  # a model whose layers all have experts may state no other width
         metadata = {"feed_forward_length": metadata["expert_feed_forward_length"], **metadata}
     _check_supported(prefix, metadata, tensors)
+
     raw: dict[str, Any] = {field: metadata.get(key) for key, field in (_REQUIRED | _OPTIONAL).items()}
     raw |= {field: metadata[key] for key, field in family.gguf_fields.items() if key in metadata}
     head_dim = metadata.get("attention.key_length") or raw["hidden_size"] // raw["num_attention_heads"]
-    if family.mtp:  # the head's layers count among the blocks
+    if family.mtp:  # `block_count` includes the MTP head's layers
         raw["num_hidden_layers"] -= metadata.get("nextn_predict_layers", 0)
     elif metadata.get("nextn_predict_layers"):
         raise ModelConfigError(f"{prefix}nextn_predict_layers is not supported in this architecture")
@@ -96,7 +97,9 @@ def read(family: ModelFamily, prefix: str, metadata: Fields, tensors: Mapping[st
             "short_factor": tensors[_SHORT_FACTORS_TENSOR].data,
             "attention_factor": 1,
         }
-    config = family.read({**raw, **(family.gguf_implied({**raw, "tensors": tensors}) if family.gguf_implied else {})})
+
+    implied_fields = family.gguf_implied({**raw, "tensors": tensors}) if family.gguf_implied else {}
+    config = family.read({**raw, **implied_fields})
     gguf_keys.check(prefix, metadata, config)
     if _ROPE_FREQUENCIES_TENSOR in tensors:
         config = rotary.scaled(config, tensors[_ROPE_FREQUENCIES_TENSOR].data)

@@ -28,10 +28,10 @@ _MAX_ENTRIES = 1 << 17
 _MAX_ITEMS = 1 << 23
 _MAX_HEADER_BYTES = 1 << 28
 _MAX_DIMENSIONS = 4
-_LEADING_BYTES = 1 << 16
-_PREFIX = struct.Struct("<4sIQQ")
+_LEADING_BYTES = 1 << 16  # what `read_leading_metadata` reads
+_FILE_HEADER = struct.Struct("<4sIQQ")  # magic, version, tensor count, key count
 _unpack_length = struct.Struct("<Q").unpack_from
-_TYPES = {
+_VALUE_TYPES_BY_KEY_PATTERN = {
     r"general\.architecture|tokenizer\.chat_template|tokenizer\.ggml\.(model|pre)": "text",
     r"split\.(tensors\.)?count|tokenizer\.ggml\.\w+_token_id": "integer",
     r"tokenizer\.ggml\.(tokens|merges)": "list of text",
@@ -57,20 +57,25 @@ class _CutOffError(ValueError):
 class _Reader(gguf.GGUFReader):
     """The `gguf` library's reader, which trusts its file, with bounds checks. Raises ValueError for damage.
 
-    It also reads lists faster: the library makes arrays for each item, and a vocabulary has 150,000 items. `lists` maps
-    the offset in a field's last part to an array of numbers, or to the raw bytes of a list of strings. Strings become
-    objects only on request, because a server that has read a header would keep their memory.
+    It also reads lists faster: the library makes arrays for each item, and a vocabulary has 150,000 items. Here a list
+    field holds only its file offset, under which `lists` has its numbers, or the raw bytes of its strings. Strings are
+    decoded only on request, because a server that has read a header would keep their memory.
+
+    The private methods, except `_build_newer_tensor`, override the library's. A tensor's field has these `parts`: the
+    name's length, the name, the number of dimensions, the dimensions, the format and the data's offset.
     """
 
     def __init__(self, path: Path, max_header_bytes: int = _MAX_HEADER_BYTES) -> None:
         with path.open("rb") as file:
-            magic, version, *counts = _PREFIX.unpack(file.read(_PREFIX.size).ljust(_PREFIX.size, b"\0"))
+            magic, version, tensor_count, key_count = _FILE_HEADER.unpack(
+                file.read(_FILE_HEADER.size).ljust(_FILE_HEADER.size, b"\0")
+            )
         if magic != b"GGUF":
             raise ValueError("it does not begin with GGUF")
         if not version & 0xFFFF:
             raise ValueError("it is big-endian, or has no version")
-        if max(counts) > _MAX_ENTRIES:
-            raise ValueError(f"it claims {counts[0]} tensors and {counts[1]} keys")
+        if max(tensor_count, key_count) > _MAX_ENTRIES:
+            raise ValueError(f"it claims {tensor_count} tensors and {key_count} keys")
         self.lists: dict[int, npt.NDArray[Any] | memoryview] = {}
         self._end = min(path.stat().st_size, max_header_bytes)
         super().__init__(str(path))
@@ -80,13 +85,13 @@ class _Reader(gguf.GGUFReader):
         if field.types[0] != _Type.ARRAY:
             return field.contents()
         items = self.lists[int(field.parts[-1][0])]
-        return _strings(bytes(items)) if isinstance(items, memoryview) else items.tolist()
+        return _decode_strings(bytes(items)) if isinstance(items, memoryview) else items.tolist()
 
     def _push_field(self, field: gguf.ReaderField, skip_sum: bool = False) -> int:
         if field.name in self.fields:
             raise ValueError(f"it has the key {field.name!r} twice")
         actual_type = " ".join(_TYPE_NAMES.get(kind, "integer") for kind in field.types)
-        for key_pattern, allowed_types in _TYPES.items():
+        for key_pattern, allowed_types in _VALUE_TYPES_BY_KEY_PATTERN.items():
             if re.fullmatch(key_pattern, field.name) and actual_type not in allowed_types.split(" or "):
                 raise ValueError(f"{field.name} has the type {actual_type}, not {allowed_types}")
         if field.name.endswith("_token_id") and actual_type == "integer" and field.contents() in (-1, (1 << 32) - 1):
@@ -129,12 +134,10 @@ class _Reader(gguf.GGUFReader):
         for (_, end, previous_name), (begin, _, name) in pairwise(sorted(spans)):
             if begin < end:
                 raise ValueError(f"{name} shares bytes with {previous_name}")
-        super()._build_tensors(start_offs, [field for field in fields if field.parts[-2][0] in gguf.GGML_QUANT_SIZES])
-        self.tensors += [
-            self._build_newer_tensor(start_offs, tensor_field)
-            for tensor_field in fields
-            if tensor_field.parts[-2][0] not in gguf.GGML_QUANT_SIZES
-        ]
+        library_fields = [field for field in fields if field.parts[-2][0] in gguf.GGML_QUANT_SIZES]
+        newer_fields = [field for field in fields if field.parts[-2][0] not in gguf.GGML_QUANT_SIZES]
+        super()._build_tensors(start_offs, library_fields)
+        self.tensors += [self._build_newer_tensor(start_offs, field) for field in newer_fields]
 
     def _build_newer_tensor(self, start: int, field: gguf.ReaderField) -> gguf.ReaderTensor:
         """Build a tensor in a format that the `gguf` library does not know."""
@@ -187,7 +190,7 @@ def _end_of_strings(data: memoryview, begin: int, count: int) -> int:
     raise _CutOffError("it ends in the middle of a list")
 
 
-def _strings(data: bytes) -> list[str]:
+def _decode_strings(data: bytes) -> list[str]:
     items = []
     end = 0
     size = len(data)
@@ -277,9 +280,8 @@ class GgufContainer:
             raise ModelConfigError(
                 f"{path}: split.count is {count}: its parts must have their names, NAME-00001-of-{count:05}.gguf and on"
             )
-        if count > 1 and not len(self.tensors) == len(all_tensors) == self.optional(
-            "split.tensors.count", len(all_tensors)
-        ):
+        stated_count = self.optional("split.tensors.count", len(all_tensors))
+        if count > 1 and not len(self.tensors) == len(all_tensors) == stated_count:
             raise ModelConfigError(f"{path}: the parts do not hold each tensor once: fetch all of them again")
 
     def header_digest(self) -> bytes:

@@ -78,6 +78,6 @@ def check(prefix: str, metadata: Fields, config: DecoderConfig) -> None:
 
     `metadata` holds the keys that begin with `prefix`, the architecture's name, with that prefix removed.
     """
-    for key, is_computed in CHECKED.items():
-        if key in metadata and not is_computed(metadata[key], config):
+    for key, is_supported in CHECKED.items():
+        if key in metadata and not is_supported(metadata[key], config):
             raise ModelConfigError(f"{prefix}{key} is not supported with the value {metadata[key]!r}")

@@ -33,7 +33,6 @@ from dspark.process.installation import packages
 
 # Metadata key (llama.cpp's spelling) -> the name that chat templates know.
 _NAMED_TOKENS = {"unknown": "unk_token", "padding": "pad_token", "seperator": "sep_token", "mask": "mask_token"}
-_SIZES = ("embedding_length", "block_count")
 _UNUSED_SCALE_SUFFIXES = (".input_scale", ".k_scale", ".v_scale")
 """The suffixes of scales for quantising activations to 4 bits and the KV cache to 8, which dspark does not use."""
 _BLOCK = re.compile(r"blk\.(\d{1,9})\.")
@@ -77,14 +76,14 @@ class GgufFile:
     def read_tensor(self, name: str) -> StoredTensor:
         """Return a tensor by its name in the file, with its Hadamard rotation attached. Raises ModelConfigError."""
         tensor = self.container.stored(name)
-        # Vectors skip this, because a norm identifies a model, and must be readable even if the rotation is
-        # unsupported.
+        # Vectors skip this, since a norm identifies a model, and must be readable even with an unsupported rotation.
         rotation = self._rotations.get(name) if len(tensor.shape) > 1 else None
         return replace(tensor, rotation=rotation) if rotation else tensor
 
     def sizes(self) -> TargetSizes:
         """Return the sizes of a model of any architecture. The blocks of an MTP head do not count as layers."""
-        hidden, block_count = (self.container.required(f"{self._architecture}.{key}") for key in _SIZES)
+        hidden = self.container.required(f"{self._architecture}.embedding_length")
+        block_count = self.container.required(f"{self._architecture}.block_count")
         mtp_blocks = self.container.optional(f"{self._architecture}.nextn_predict_layers", 0)
         tensors = self.container.tensors
         # Some GGUFs of DeepSeek-V4 announce a head that they lack. llama.cpp then takes all their blocks for layers.
@@ -95,9 +94,8 @@ class GgufFile:
         vocab = int(tensors["token_embd.weight"].shape[-1])
         with add_path_to_errors(self.path), fields_of("the GGUF metadata"):
             tied = "output.weight" not in tensors
-            return TargetSizes(
-                int(hidden), vocab, int(block_count - mtp_blocks), tied, self._architecture.startswith("gemma")
-            )
+            is_gemma = self._architecture.startswith("gemma")
+            return TargetSizes(int(hidden), vocab, int(block_count - mtp_blocks), tied, is_gemma)
 
     def head_width(self) -> int:
         """Return the width of an MTP head's input state. With hyper-connections it has several residual streams."""
@@ -121,7 +119,7 @@ class GgufFile:
         config = gguf_config.read(self.family, prefix, self.container.under(prefix), self.container.tensors)
         # An unknown tensor takes part in the arithmetic, so ignoring it would give wrong results.
         known_shapes = target_shapes(config)
-        for name, tensor, _ in self._parts(config):
+        for name, tensor, _ in self._list_engine_tensors(config):
             if name not in known_shapes:
                 raise ModelConfigError(f"the GGUF's tensor {tensor.name} is not supported in {self._architecture}")
         return replace(
@@ -169,7 +167,8 @@ class GgufFile:
             readout=read_gguf_readout(self.container.optional),
         )
 
-    def _parts(self, config: DecoderConfig) -> Iterator[tuple[str, gguf.ReaderTensor, Part]]:
+    def _list_engine_tensors(self, config: DecoderConfig) -> Iterator[tuple[str, gguf.ReaderTensor, Part]]:
+        """Yield each tensor's name in the engines, the file's tensor with it, and the function that extracts it."""
         blocks = self.container.required(f"{self._architecture}.block_count")
         ngram_table_names = (ngram_table.GGUF_TABLE, ngram_table.GGUF_SCALE) if config.ngrams else ()
         read_elsewhere = gguf_config.ROPE_TENSORS.union(ngram_table_names)
@@ -182,7 +181,7 @@ class GgufFile:
 
     def stored(self, only: frozenset[str] | None = None) -> Iterator[tuple[str, StoredTensor]]:
         """Yield each tensor with its Hugging Face name, still mapped from the file. Fused matrices are split."""
-        for name, tensor, part in self._parts(self.config()):
+        for name, tensor, part in self._list_engine_tensors(self.config()):
             if only is None or name in only:
                 whole = replace(self.read_tensor(tensor.name), paired=self.family.gguf_paired)
                 yield name, self.with_factors(tensor.name, part(whole))
@@ -198,11 +197,8 @@ class GgufFile:
         """
         tensors = self.container.tensors
         name = matrix.removesuffix("weight") + "scale"
-        if (
-            name not in tensors
-            or matrix not in tensors
-            or tensors[matrix].tensor_type != gguf.GGMLQuantizationType.NVFP4
-        ):
+        is_nvfp4 = matrix in tensors and tensors[matrix].tensor_type == gguf.GGMLQuantizationType.NVFP4
+        if name not in tensors or not is_nvfp4:
             return None
         return None if _BLOCK.match(name) and _BLOCK.sub("", name) in self.family.gguf_renamed else name
 
@@ -215,10 +211,7 @@ class GgufFile:
             return part
         factors = as_floats(self.container.stored(scale)).reshape(-1)
         shape = self.container.tensors[name].shape
-        if (
-            len(part.shape) != 2
-            or len(factors) != (shape[2] if len(shape) > 2 else 1)
-            or not np.isfinite(factors).all()
-        ):
+        matrix_count = shape[2] if len(shape) > 2 else 1
+        if len(part.shape) != 2 or len(factors) != matrix_count or not np.isfinite(factors).all():
             raise ModelConfigError(f"{self.path}: {scale} is not one number for each matrix: fetch the file again")
         return replace(part, factors=np.repeat(factors, part.shape[0] // len(factors)))

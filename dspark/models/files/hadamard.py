@@ -43,7 +43,7 @@ _ROTATABLE = re.compile(
 )
 _PACKED_ARCHITECTURES = ("llama", "qwen3", "qwen35")
 """The dense architectures for which llama.cpp defines the rotation."""
-_READERS_OF_ONE_NORM = (("attn_q", "attn_k", "attn_v"), ("attn_qkv", "attn_gate"), ("ffn_gate", "ffn_up"))
+_MATRICES_WITH_SAME_INPUT = (("attn_q", "attn_k", "attn_v"), ("attn_qkv", "attn_gate"), ("ffn_gate", "ffn_up"))
 _CHUNK_ROWS = 1024
 """The rows that are restored at once, because the temporary arrays are several times the size of their result."""
 
@@ -129,7 +129,7 @@ def check_packed_support(architecture: str, rotated_names: Collection[str], tens
     # The pass prepares one input for all matrices that follow a norm.
     for name in rotated_names:
         block, _, role = name.removesuffix(".weight").rpartition(".")
-        readers = next((roles for roles in _READERS_OF_ONE_NORM if role in roles), ())
+        readers = next((roles for roles in _MATRICES_WITH_SAME_INPUT if role in roles), ())
         for sibling_name in (f"{block}.{reader}.weight" for reader in readers):
             if sibling_name in tensors and sibling_name not in rotated_names:
                 raise ModelConfigError(f"{PREFIX}weight_names is not supported with {name} but without {sibling_name}")

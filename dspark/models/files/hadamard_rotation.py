@@ -1,8 +1,8 @@
-"""The Hadamard rotation that is folded into a matrix, as in QuaRot. `hadamard` reads it from a GGUF.
+"""The Hadamard rotation that is folded into a matrix, as in QuaRot. `hadamard.py` reads it from a GGUF.
 
 A row w of a rotated matrix is stored as H(s * w). H is the normalised Walsh-Hadamard transform of consecutive blocks,
-and s has a sign for each column. Whoever uses such a matrix must either rotate its input in the same way, as the packed
-pass does, or restore its rows.
+and s has a sign for each column. Whoever uses such a matrix must either rotate its input in the same way, as dspark's
+CPU kernels do, or restore its rows.
 """
 
 from dataclasses import dataclass

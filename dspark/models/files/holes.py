@@ -1,12 +1,12 @@
 """Finds *holes*: the zeros that stay in a weight file when a copy or download reserves its space and is interrupted.
 
-A hole is a matrix or a norm that is all zeros, or a long run of zeros within a tensor. Authors write zeros too, so
-these are no holes:
+A hole is a matrix or a norm that is all zeros, or a long run of zeros within a tensor. Some zeros are intended, so
+these do not count:
 
 - the output matrices by which merged and deepened models switch a layer off, if they are all zeros
 - biases, the zero points of a symmetric quantisation, and norms that are stored as differences from one
-- a run of whole rows that is a small part of its matrix, as for unused tokens, padding and dead neurons. A hole begins
-  and ends where a block of the file does, which is seldom where a row does.
+- a run of whole rows that is a small part of its matrix, as for unused tokens, padding and dead neurons. A real hole is
+  aligned to the file's blocks, and seldom to rows.
 """
 
 import math
@@ -50,7 +50,7 @@ def find_in_checkpoint(tensors: Mapping[str, RawTensor], *, has_plain_norms: boo
 
     `has_plain_norms` is false for a family that stores its norm weights minus one, so that a norm may be all zeros.
     """
-    return _find(
+    return _find_first_hole(
         (_Tensor(name, tensor.shape, tensor.data.reshape(-1)) for name, tensor in tensors.items()), has_plain_norms
     )
 
@@ -61,10 +61,10 @@ def find_in_gguf(file: GgufContainer) -> str:
         _Tensor(name, tuple(tensor.shape[::-1].tolist()), tensor.data.reshape(-1).view(np.uint8))
         for name, tensor in file.tensors.items()
     )
-    return _find(tensors, has_plain_norms=True)
+    return _find_first_hole(tensors, has_plain_norms=True)
 
 
-def _find(tensors: Iterable[_Tensor], has_plain_norms: bool) -> str:
+def _find_first_hole(tensors: Iterable[_Tensor], has_plain_norms: bool) -> str:
     for tensor in tensors:
         name, shape, data = tensor
         if not data[:_BLOCK_BYTES].any() and not data.any():

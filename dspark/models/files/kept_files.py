@@ -1,4 +1,4 @@
-"""Keeps a server on the model files that it started with, whatever happens to their paths.
+"""Pins (*keeps*) the model files that a server started with, so that it can reread them whatever happens to the paths.
 
 A server reads its files again when its ranks change, when it restarts a drafter, and for each paired machine. By
 then a file may have been moved, deleted or replaced, and reading the path would mix two models.
@@ -14,7 +14,7 @@ Invariants:
   version is read whole, and compared with the file's digest.
 - `read_digest` takes those digests, and a server calls it before it loads weights. Until then, a file counts as
   overwritten if its size or its modification time has changed. So a model that is refused is never read whole.
-- `locate_name` leaves a name as it is only while that name stands for the kept model.
+- `locate_name` returns a model's name, such as a hub tag, only while that name still resolves to the kept files.
 - Outside `keeping`, nothing is kept, and `locate` returns its argument.
 """
 
@@ -38,7 +38,6 @@ from dspark.models.files.weight_files import gguf_files, visible_files, weight_f
 
 logger = logging.getLogger(__name__)
 
-
 _METADATA_FILE_PATTERNS = ("*.json", "*.jinja", "*.xz", "tokenizer*/*.json", "tokenizer*/*.jinja", "[0-9]_*/*")
 """The patterns of a model's files other than its weights."""
 _MAX_COPIED_BYTES = 1 << 20
@@ -50,10 +49,10 @@ _MAX_OPEN_FILES_SHARE = 1 / 4
 class _KeptFile:
     """One file, as it was when it was kept. The constructor raises OSError."""
 
-    def __init__(self, path: Path, *, has_weights: bool, resources: ExitStack) -> None:
+    def __init__(self, path: Path, *, has_weights: bool, exit_stack: ExitStack) -> None:
         self.path = path
         self._has_weights = has_weights
-        self._file = resources.enter_context(path.open("rb"))
+        self._file = exit_stack.enter_context(path.open("rb"))
         self._version = FileVersion.of(self._file.fileno() if has_weights else path)
         """The latest version that is known to have the kept content."""
         self._overwritten_version: FileVersion | None = None
@@ -117,12 +116,12 @@ class _KeptFile:
 class _KeptModel:
     """The files of a model's folder, or the parts of a GGUF. The constructor raises OSError."""
 
-    def __init__(self, path: Path, resources: ExitStack) -> None:
+    def __init__(self, path: Path, exit_stack: ExitStack) -> None:
         self.path = path
         self._is_folder = path.is_dir()
         self._folder = path if self._is_folder else path.parent
         self._folder_name = self._folder.resolve().name or "model"  # a model is named after its folder
-        self._resources = resources
+        self._exit_stack = exit_stack
         self._stand_in: Path | None = None
         self._lock = threading.Lock()
         self._weight_paths = self._list_weights()
@@ -130,12 +129,12 @@ class _KeptModel:
         if max_open_files is not None and len(self._weight_paths) > _MAX_OPEN_FILES_SHARE * max_open_files:
             logger.warning("%s has too many files to keep open: leave them as they are, or raise ulimit -n", path)
             raise OSError(errno.EMFILE, os.strerror(errno.EMFILE))
-        self.weight_files = [_KeptFile(file, has_weights=True, resources=resources) for file in self._weight_paths]
+        self.weight_files = [_KeptFile(file, has_weights=True, exit_stack=exit_stack) for file in self._weight_paths]
         self.files = list(self.weight_files)
         for pattern in _METADATA_FILE_PATTERNS if self._is_folder else ():
             for file in filter(os.path.isfile, visible_files(path, pattern)):
                 with suppress(OSError):  # the model may not need a file that cannot be read
-                    self.files.append(_KeptFile(file, has_weights=False, resources=resources))
+                    self.files.append(_KeptFile(file, has_weights=False, exit_stack=exit_stack))
 
     def take_digests(self) -> None:
         for file in self.weight_files:
@@ -176,7 +175,7 @@ class _KeptModel:
                 stand_in = Path(temporary_folder, self._folder_name)
                 for file in self.files:
                     file.expose_at(stand_in / file.path.relative_to(self._folder))
-                self._resources.push(removal.pop_all())
+                self._exit_stack.push(removal.pop_all())
         except OSError as error:
             # Without a descriptor, `_is_in_place` cannot list the folder, so the model may be unchanged.
             if error.errno in (errno.EMFILE, errno.ENFILE):
@@ -204,7 +203,7 @@ class _KeptName:
         return self.resolve() != self.first_resolution
 
 
-_resources: ExitStack | None = None
+_exit_stack: ExitStack | None = None
 _models: dict[Path, _KeptModel] = {}
 """The kept models, by the absolute path of each model and of each of its files."""
 _names: dict[str, _KeptName] = {}
@@ -215,14 +214,14 @@ _working_folder = ""
 @contextmanager
 def keeping() -> Iterator[None]:
     """Let `keep` take effect during the block, and release all files at its end."""
-    global _resources, _working_folder
+    global _exit_stack, _working_folder
     with suppress(OSError):
         _working_folder = os.getcwd()
-    with ExitStack() as _resources:
+    with ExitStack() as _exit_stack:
         try:
             yield
         finally:
-            _resources = None
+            _exit_stack = None
             _working_folder = ""
             _models.clear()
             _names.clear()
@@ -235,11 +234,11 @@ def keep(path: Path, name: str | None = None, resolve: Callable[[], Path | None]
     A model that is kept already stays as it is. An unreadable model is left to its loader, which explains the error.
     """
     path = _make_absolute(path)
-    if _resources is None or not (os.path.isdir(path) or os.path.isfile(path)):
+    if _exit_stack is None or not (os.path.isdir(path) or os.path.isfile(path)):
         return
     if path not in _models:
         try:
-            model = _KeptModel(path, _resources)
+            model = _KeptModel(path, _exit_stack)
         except OSError:
             return
         _models.update(dict.fromkeys([path, *(file.path for file in model.files)], model))

@@ -20,9 +20,9 @@ def differs_from_embedding(head: Located, embedding: Located) -> bool:
         return bool(head)
     head_parts = [tensor for _, tensor in head.values()]
     embedding_parts = [tensor for _, tensor in embedding.values()]
-    # A machine that has only a part of the files has zeros in place of a head that it does not need.
-    first_part = head_parts[0].data
-    if not first_part[len(first_part) // 2].any() and not first_part[len(first_part) // 3].any():
+    # A machine that has downloaded only the tensors that it needs may have zeros here. Two sample rows show that.
+    head_weights = head_parts[0].data
+    if not head_weights[len(head_weights) // 2].any() and not head_weights[len(head_weights) // 3].any():
         return False
 
     def compare() -> str:

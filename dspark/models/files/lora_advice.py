@@ -1,4 +1,4 @@
-"""What to do with a LoRA adapter, in words that all refusals of one share."""
+"""The shared text of the errors that refuse a LoRA adapter, and tell the user to merge it into its base model."""
 
 MERGING_GUIDE = "docs/guides/models.md#a-lora-adapter"
 MERGE_FIRST = f"dspark has no adapters: merge yours into its base model, and name the result ({MERGING_GUIDE})"

@@ -50,8 +50,8 @@ def _release(data: np.ndarray) -> None:
         system.release_pages(*mapped_range)
 
 
-def _find_mapped_range(data: np.ndarray, unit: int) -> tuple[mmap.mmap, int, int, int] | None:
-    """Return an array's read-only mapping, that mapping's address, and the array's offsets, widened to `unit` bytes.
+def _find_mapped_range(data: np.ndarray, alignment_bytes: int) -> tuple[mmap.mmap, int, int, int] | None:
+    """Return an array's read-only mapping, its address, and the array's offsets in it, rounded outwards.
 
     Return None for other memory. Releasing the pages of a writable mapping would lose their contents.
     """
@@ -65,4 +65,9 @@ def _find_mapped_range(data: np.ndarray, unit: int) -> tuple[mmap.mmap, int, int
         return None
     begin, end = np.lib.array_utils.byte_bounds(data)
     base = whole.ctypes.data
-    return owner, base, max(0, begin - begin % unit - base), min(len(owner), end + -end % unit - base)
+    return (
+        owner,
+        base,
+        max(0, begin - begin % alignment_bytes - base),
+        min(len(owner), end + -end % alignment_bytes - base),
+    )

@@ -105,7 +105,7 @@ def _fits_int64(value: object) -> bool:
     return isinstance(value, int) and 0 <= value < 1 << 63
 
 
-def _scale(tensor: StoredTensor | None, name: str) -> float:
+def _read_scale(tensor: StoredTensor | None, name: str) -> float:
     values = np.ones(1) if tensor is None else as_floats(tensor).reshape(-1)
     if len(values) != 1 or not np.isfinite(values[0]):
         raise ModelConfigError(f"{name} is not one number for the whole n-gram table: {REMEDY}")
@@ -126,7 +126,7 @@ def in_gguf(ngrams: NgramConfig, container: GgufContainer) -> NgramTable:
         head_offsets=container.required(f"{prefix}.head_offsets"),
     )
     scale = container.stored(GGUF_SCALE) if GGUF_SCALE in container.tensors else None
-    return NgramTable(ngrams, constants, [table], _scale(scale, GGUF_SCALE))
+    return NgramTable(ngrams, constants, [table], _read_scale(scale, GGUF_SCALE))
 
 
 def checkpoint_prefix(ngrams: NgramConfig) -> str:
@@ -171,6 +171,7 @@ def in_checkpoint(ngrams: NgramConfig, located: Mapping[str, tuple[Path, RawTens
     shards = [take_floats(name) for name in shard_names or ["ngram_embedding.weight"]]
     scale_name = "ngram_embedding.weight_scale"
     scale = take_floats(scale_name) if scale_name in unread_tensors else None
-    for name in unread_tensors:
+    if unread_tensors:
+        name = next(iter(unread_tensors))
         raise ModelConfigError(f"the checkpoint has the tensor {prefix}{name}, which the config does not imply")
-    return NgramTable(ngrams, constants, shards, _scale(scale, prefix + scale_name))
+    return NgramTable(ngrams, constants, shards, _read_scale(scale, prefix + scale_name))

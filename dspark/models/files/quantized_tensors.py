@@ -7,13 +7,12 @@ tensor is kept apart, as the rows' *factors*.
 Rows are converted and checked only when they are read. So no second copy of a model is held, and a file that so far
 has only its header, with zeros for all data, still gives the formats and shapes that a memory plan needs.
 
-- NVFP4 is reordered into GGUF's blocks, and then packed to the same bytes. So both files decode equally fast.
+- NVFP4 is reordered into GGUF's blocks, so a checkpoint decodes as fast as its GGUF.
   A tensor-parallel rank whose share divides a block of 64 weights keeps its part of that matrix in fp32.
-- FP8 is rounded only where its scales must be multiplied in, which is also so for an embedding. It is rounded to fp16,
-  or to bf16 if its scales allow weights above 65,504, or none above 2^-12. A MoE router stays in fp32.
-- While a MoE model loads, its experts' scales take 4 bytes for each row, which is 126 MB for Qwen3.6-35B-A3B.
+- FP8 is widened to fp16 without loss, unless its scales must be multiplied in: per row, per block, or in an embedding.
+  The products are rounded to fp16, or to bf16 if they are outside fp16's range. A MoE router stays in fp32.
 
-A module's tensors may lie in different shards:
+A module's tensors may be in different shards. They have these names:
 
     format                       codes          a weight is
     NVFP4 of ModelOpt            weight         code * weight_scale * weight_scale_2
@@ -22,9 +21,6 @@ A module's tensors may lie in different shards:
     FP8 (E4M3) of Qwen           weight         code * weight_scale_inv, or code * weight_scale
 
 NVFP4 has one `weight_scale` in FP8 for every 16 weights. FP8 has one for the tensor, for each row or for each block.
-
-A scale that is missing, misshapen, negative or NaN, or zero for weights that are not, counts as damage, and so does a
-weight that is NaN. The error names the tensor.
 """
 
 from collections.abc import Container, Mapping
@@ -92,7 +88,7 @@ def read_all(located: Located, *, with_factors: bool = True) -> dict[str, Stored
     read_block_sizes = cache(_read_block_sizes)
     for module, parts in parts_by_module.items():
         file, _ = next(iter(parts.values()))
-        quantized = _Module(module, parts, read_block_sizes(file))
+        quantized = _QuantizedModule(module, parts, read_block_sizes(file))
         tensors[f"{module}.weight"] = quantized.convert(with_factors=with_factors)
     return tensors
 
@@ -126,7 +122,7 @@ def is_known_part(name: str) -> bool:
 
 
 @dataclass(frozen=True, slots=True)
-class _Module:
+class _QuantizedModule:
     """The tensors of one quantised matrix, each with its file, by the last part of their names."""
 
     name: str

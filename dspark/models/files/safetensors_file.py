@@ -73,7 +73,7 @@ class RawTensor(NamedTuple):
 
 
 def raw(file: Path) -> dict[str, RawTensor]:
-    """Map every tensor, of any dtype. Raises ModelConfigError that names the file and any damaged tensor."""
+    """Memory-map every tensor, of any dtype. Raises ModelConfigError that names the file and any damaged tensor."""
     try:
         content = np.memmap(str(file), np.uint8, "r") if file.stat().st_size else np.empty(0, np.uint8)
     except OSError as error:
@@ -114,11 +114,8 @@ def as_stored(file: Path, name: str, tensor: RawTensor) -> tuple[str, StoredTens
 
 def write(file: Path, tensors: Mapping[str, StoredTensor | RawTensor]) -> None:
     """Write tensors with their bytes unchanged. A `StoredTensor` must hold floats."""
-    raw_tensors = {
-        name: given_tensor if isinstance(given_tensor, RawTensor) else RawTensor.of(given_tensor)
-        for name, given_tensor in tensors.items()
-    }
-    # So that all are aligned.
+    raw_tensors = {name: data if isinstance(data, RawTensor) else RawTensor.of(data) for name, data in tensors.items()}
+    # With the widest dtypes first, every tensor is aligned.
     raw_tensors = dict(sorted(raw_tensors.items(), key=lambda item: -_ITEM_BYTES.get(item[1].dtype, 8)))
     header = {}
     end = 0
@@ -181,7 +178,7 @@ def parsed(content: np.ndarray) -> dict[str, RawTensor]:
     if not isinstance(header, dict):
         raise ValueError("its header is no JSON object")
     header.pop("__metadata__", None)
-    tensors = {name: _tensor(name, entry, content[8 + json_bytes :]) for name, entry in header.items()}
+    tensors = {name: _parse_tensor(name, entry, content[8 + json_bytes :]) for name, entry in header.items()}
     spans = sorted((*header[name]["data_offsets"], name) for name, tensor in tensors.items() if tensor.data.size)
     for (_, end, previous_name), (begin, _, name) in pairwise(spans):
         if begin < end:
@@ -189,7 +186,7 @@ def parsed(content: np.ndarray) -> dict[str, RawTensor]:
     return tensors
 
 
-def _tensor(name: str, entry: Any, data: np.ndarray) -> RawTensor:
+def _parse_tensor(name: str, entry: Any, data: np.ndarray) -> RawTensor:
     match entry:
         case {"dtype": str(dtype), "shape": [*shape], "data_offsets": [begin, end]} if _are_sizes(begin, end, *shape):
             if not begin <= end <= len(data):

@@ -30,7 +30,7 @@ class _File:
         self._stream = kept_files.locate(Path(str(mapping.filename))).open("rb", buffering=0)
         weakref.finalize(self, self._stream.close)
 
-    def request(self, offset: int, size: int) -> None:
+    def prefetch(self, offset: int, size: int) -> None:
         """Have the disk read the pages of these bytes and no others, without waiting."""
         system.read_ahead(self._memory, self.address, offset - offset % mmap.PAGESIZE, offset + size)
 
@@ -42,7 +42,7 @@ class _File:
 
 
 class ScatteredRows:
-    """A matrix of bytes, whose `shards` follow each other. They lie in mapped files, or all in ordinary memory."""
+    """A matrix of bytes, made of consecutive `shards`. They are all in mapped files, or all in ordinary memory."""
 
     def __init__(self, shards: Sequence[NDArray[np.uint8]]) -> None:
         self._shards = shards
@@ -64,7 +64,7 @@ class ScatteredRows:
         offsets = (self._file_offsets[shard_numbers] + rows_in_shard * row_bytes).tolist()
         reads = [(self._files[number], offset) for number, offset in zip(shard_numbers.tolist(), offsets, strict=True)]
         for file, offset in reads:
-            file.request(offset, row_bytes)
+            file.prefetch(offset, row_bytes)
         data = b"".join([file.read(offset, row_bytes) for file, offset in reads])
         return np.frombuffer(data, np.uint8).reshape(-1, row_bytes)[result_order]
 

@@ -63,7 +63,7 @@ class DenseLayer:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SentenceModules:
-    """What happens around a model's network. The defaults apply to a model without sentence-transformers' files."""
+    """The pre- and post-processing of an embedding model. The defaults apply if it has no files that state it."""
 
     pooling: str | None = None
     dense_layers: tuple[DenseLayer, ...] = ()
@@ -74,7 +74,7 @@ class SentenceModules:
 
 def has_pooling(folder: Path) -> bool:
     """Return whether a checkpoint is an embedding model of sentence-transformers. Raises ModelConfigError."""
-    return any(kind.endswith("Pooling") for kind, _ in _list_modules(folder))
+    return any(class_name.endswith("Pooling") for class_name, _ in _list_modules(folder))
 
 
 def read(folder: Path, hidden_size: int) -> SentenceModules:
@@ -89,7 +89,7 @@ def read(folder: Path, hidden_size: int) -> SentenceModules:
     if class_names in ([], ["Transformer"]):
         return SentenceModules(max_tokens=max_tokens, lowercases=lowercases)
     is_normalized = class_names[-1] == "Normalize"
-    dense_modules = modules[2 : -1 if is_normalized else None]
+    dense_modules = modules[2 : -1 if is_normalized else None]  # between Pooling and Normalize
     has_known_start = class_names[:2] == ["Transformer", "Pooling"] and modules[0][1] == folder
     if not has_known_start or any(kind != "Dense" for kind, _ in dense_modules):
         raise ModelConfigError(

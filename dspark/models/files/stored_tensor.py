@@ -49,7 +49,7 @@ _MAX_PIECE_ROWS = 256
 
 @dataclass(frozen=True, slots=True)
 class StackedTensors:
-    """A lazy concatenation of `count` matrices of `rows` rows each, which their file has apart or in another order.
+    """A lazy concatenation of `count` matrices of `rows` rows each, which are not contiguous in their file.
 
     Rows are assembled only when they are read, because joining all experts at once would be a second copy of the model.
     `matrix` returns one of the matrices, as uint8 [rows, bytes of a row].

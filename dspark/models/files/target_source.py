@@ -1,4 +1,4 @@
-"""What an engine may ask of a target's files. `dspark.targets.source` opens them."""
+"""The interface through which engines read a model's files, in any format. `dspark.targets.source` opens them."""
 
 from collections.abc import Iterator
 from pathlib import Path
@@ -11,11 +11,11 @@ from dspark.models.text.tokenizer import ChatTokenizer
 
 
 class TargetSource(Protocol):
-    """A target on disk, of any architecture. `config` and `stored` raise ModelConfigError for one of no family."""
+    """A model on disk. `config` and `stored` raise ModelConfigError unless its architecture is in `families`."""
 
     name: str
     path: Path
-    digest_whole_files: bool
+    digest_whole_files: bool  # whether `identity` covers every byte, instead of only the ends of each file
 
     @property
     def config(self) -> DecoderConfig: ...
@@ -23,29 +23,22 @@ class TargetSource(Protocol):
     def tokenizer(self) -> ChatTokenizer: ...
 
     def suppressed_ids(self) -> tuple[int, ...]:
-        """The tokens that its publisher forbids."""
-        ...
+        """Return the tokens that the model must never generate (`suppress_tokens`)."""
 
     def stored(self, only: frozenset[str] | None = None) -> Iterator[tuple[str, StoredTensor]]:
-        """The weights as the files have them, without a copy."""
-        ...
+        """Yield the weights, or those named in `only`, by name. They are memory-mapped, in their file's format."""
 
     def ngram_table(self) -> NgramTable | None:
         """Open the table of `config.ngrams`, which is not among the `stored` weights. Raises ModelConfigError."""
-        ...
 
     def find_hole(self) -> str:
-        """Describe the first of the weights' `holes`, or return an empty string. The result is cached."""
-        ...
+        """Describe the first run of zeros that an incomplete download has left, or return "". The result is cached."""
 
     def close(self) -> None:
-        """Let go of what was read of the files; it is read again when it is wanted."""
-        ...
+        """Free what has been parsed of the files. It is parsed again on the next use."""
 
     def identity(self) -> str:
         """Return the digest that names the target in the handshake with a drafter worker."""
-        ...
 
     def weights_digest(self) -> str:
         """Return the digest of every byte of the weights. Only the first start with a file reads it for this."""
-        ...

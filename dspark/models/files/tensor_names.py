@@ -64,7 +64,7 @@ def parts(name: str, config: DecoderConfig, renamed: Mapping[str, str]) -> dict[
     """
     match = _IN_LAYER.fullmatch(name)
     if match is None or int(match[1]) >= config.layers or not (match[3] or match[2] in renamed):
-        return {renamed.get(name, name): _rows(_ALL_ROWS)}
+        return {renamed.get(name, name): _select_rows(_ALL_ROWS)}
     layer = int(match[1])
     stem = renamed.get(match[2], match[2])
     suffix = match[3] or "weight"
@@ -72,7 +72,7 @@ def parts(name: str, config: DecoderConfig, renamed: Mapping[str, str]) -> dict[
         stem, suffix = stem.rsplit(".", 1)
     if stem == "linear_attn.dt":  # a GGUF calls it a bias
         suffix = "weight"
-    if stem in _KV_TENSORS and config.layer(layer).kv_source_layer != layer:  # published, and never read
+    if stem in _KV_TENSORS and config.layer(layer).kv_source_layer != layer:  # the file has it, but nothing uses it
         return {}
     return {
         f"model.layers.{layer}.{part_name}.{suffix}": part for part_name, part in _split(stem, config, layer).items()
@@ -96,6 +96,7 @@ def _flatten(norm: StoredTensor) -> StoredTensor:
 
 
 def _split(stem: str, config: DecoderConfig, layer: int) -> dict[str, Part]:
+    """Return the parts of a layer's tensor, by their stems. A tensor that fuses nothing is its own only part."""
     sizes = config.layer(layer)
     if config.delta_net and config.is_recurrent(layer) and (special_parts := _split_delta_net(stem, config.delta_net)):
         return {f"linear_attn.{name}": part for name, part in special_parts.items()}
@@ -107,15 +108,15 @@ def _split(stem: str, config: DecoderConfig, layer: int) -> dict[str, Part]:
         key_start = config.heads * sizes.head_dim * (2 if has_gate_rows else 1)
         value_start = key_start + sizes.kv_heads * sizes.head_dim
         keys_and_values = {
-            "self_attn.k_proj": _rows(slice(key_start, value_start)),
-            "self_attn.v_proj": _rows(slice(value_start, None)),
+            "self_attn.k_proj": _select_rows(slice(key_start, value_start)),
+            "self_attn.v_proj": _select_rows(slice(value_start, None)),
         }
         return _split_queries(config, slice(key_start), has_gate_rows=has_gate_rows) | keys_and_values
     if stem == "self_attn.q_proj":
         return _split_queries(config, _ALL_ROWS, has_gate_rows=has_gate_rows)
     if stem == "mlp.gate_up_proj":
         width = sizes.intermediate_size
-        return {"mlp.gate_proj": _rows(slice(width)), "mlp.up_proj": _rows(slice(width, None))}
+        return {"mlp.gate_proj": _select_rows(slice(width)), "mlp.up_proj": _select_rows(slice(width, None))}
     if stem == "mlp.shared_gate":
         return {stem: lambda row: replace(row, shape=row.shape[1:]) if row.shape[:1] == (1,) else row}
     if config.experts and stem.startswith("mlp.experts."):
@@ -128,17 +129,17 @@ def _split(stem: str, config: DecoderConfig, layer: int) -> dict[str, Part]:
         halves = halves_by_layout.get(stem.removeprefix("mlp.experts."))
         rows = {"mlp.experts.gate_proj": halves[0], "mlp.experts.up_proj": halves[1]} if halves else {stem: _ALL_ROWS}
         return {name: partial(expert_tensors.joined, count=count, outputs=outputs) for name, outputs in rows.items()}
-    return {stem: _rows(_ALL_ROWS)}
+    return {stem: _select_rows(_ALL_ROWS)}
 
 
 def _split_queries(config: DecoderConfig, rows: slice, *, has_gate_rows: bool) -> dict[str, Part]:
     """Split the query projection. With `has_gate_rows`, each head's query rows are followed by its gate rows."""
     if not has_gate_rows:
-        return {"self_attn.q_proj": _rows(rows)}
+        return {"self_attn.q_proj": _select_rows(rows)}
     heads = config.heads
     head_dim = config.head_dim
 
-    def half(half_index: int, whole: StoredTensor) -> StoredTensor:
+    def select_half(half_index: int, whole: StoredTensor) -> StoredTensor:
         queries_and_gates = whole.lazy_rows(rows)
         if len(queries_and_gates.shape) != 2 or queries_and_gates.shape[0] != 2 * heads * head_dim:
             # Rows for the queries alone would pass as queries and as gate.
@@ -151,11 +152,9 @@ def _split_queries(config: DecoderConfig, rows: slice, *, has_gate_rows: bool) -
             first_row = (2 * head + half_index) * head_dim
             return queries_and_gates.storage[first_row : first_row + head_dim]
 
-        factors = (
-            None
-            if queries_and_gates.factors is None
-            else queries_and_gates.factors.reshape(heads, 2, head_dim)[:, half_index].reshape(-1)
-        )
+        factors = queries_and_gates.factors
+        if factors is not None:
+            factors = factors.reshape(heads, 2, head_dim)[:, half_index].reshape(-1)
         return replace(
             queries_and_gates,
             storage=StackedTensors(heads, head_dim, read_head),
@@ -163,22 +162,28 @@ def _split_queries(config: DecoderConfig, rows: slice, *, has_gate_rows: bool) -
             factors=factors,
         )
 
-    return {"self_attn.q_proj": partial(half, 0), "self_attn.gate_proj": partial(half, 1)}
+    return {"self_attn.q_proj": partial(select_half, 0), "self_attn.gate_proj": partial(select_half, 1)}
 
 
 def _split_delta_net(stem: str, net: DeltaNet) -> dict[str, Part]:
     """Split or convert a tensor of a DeltaNet layer. The result is empty if it needs no change."""
     match stem.removeprefix("linear_attn."):
         case "self_attn.qkv_proj":
-            return {"in_proj_qkv": _rows(_ALL_ROWS)}
+            return {"in_proj_qkv": _select_rows(_ALL_ROWS)}
         case "qkv_and_z":
-            return {"in_proj_qkv": _rows(slice(net.channels)), "in_proj_z": _rows(slice(net.channels, None))}
+            return {
+                "in_proj_qkv": _select_rows(slice(net.channels)),
+                "in_proj_z": _select_rows(slice(net.channels, None)),
+            }
         case "b_and_a":
-            return {"in_proj_b": _rows(slice(net.value_heads)), "in_proj_a": _rows(slice(net.value_heads, None))}
+            return {
+                "in_proj_b": _select_rows(slice(net.value_heads)),
+                "in_proj_a": _select_rows(slice(net.value_heads, None)),
+            }
         case "conv1d":
-            return {"conv1d": _kernel}
+            return {"conv1d": _convert_conv_kernel}
         case "A_log":
-            return {"decay": _decay}
+            return {"decay": _convert_a_log_to_decay}
     return {}
 
 
@@ -187,24 +192,27 @@ def _split_qwen4(stem: str, config: DecoderConfig) -> dict[str, Part]:
     module, _, part = stem.rpartition(".")
     if config.hyper_connections and part == "down_inject":
         rank = config.hyper_connections.rank
-        return {f"{module}.down": _rows(slice(rank)), f"{module}.inject": _rows(slice(rank, None))}
+        return {f"{module}.down": _select_rows(slice(rank)), f"{module}.inject": _select_rows(slice(rank, None))}
     if config.indexer and stem == "indexer.q_and_k":
         query_rows = config.indexer.heads * config.indexer.head_dim
-        return {"indexer.q_proj": _rows(slice(query_rows)), "indexer.k_proj": _rows(slice(query_rows, None))}
-    return {stem: _kernel} if stem == "ngrams.conv1d" else {}
+        return {
+            "indexer.q_proj": _select_rows(slice(query_rows)),
+            "indexer.k_proj": _select_rows(slice(query_rows, None)),
+        }
+    return {stem: _convert_conv_kernel} if stem == "ngrams.conv1d" else {}
 
 
-def _kernel(tensor: StoredTensor) -> StoredTensor:
+def _convert_conv_kernel(tensor: StoredTensor) -> StoredTensor:
     """Return a convolution kernel in fp32, without the dimension of size 1 that torch gives it."""
     shape = tensor.shape[::2] if tensor.shape[1:-1] == (1,) else tensor.shape
     return from_floats(as_floats(tensor).reshape(shape))
 
 
-def _decay(logarithms: StoredTensor) -> StoredTensor:
+def _convert_a_log_to_decay(logarithms: StoredTensor) -> StoredTensor:
     rates = [portable_math.exp(logarithm) for logarithm in as_floats(logarithms).ravel().tolist()]
     with np.errstate(over="ignore"):
         return from_floats(-np.array(rates).astype(np.float32).reshape(logarithms.shape))
 
 
-def _rows(rows: slice) -> Part:
+def _select_rows(rows: slice) -> Part:
     return lambda tensor: tensor.lazy_rows(rows)

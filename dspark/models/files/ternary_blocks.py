@@ -3,17 +3,8 @@
 A weight is `(quant - 1) * scale`. Each function takes blocks as uint8 [blocks, bytes of a block], and returns fp32
 [blocks, weights of a block]. The packed engine reads the same blocks in `dspark/native/step/matmul/gguf_blocks.h`.
 
-The four packings can hold the same weights, and then give identical logits:
-
-    packing                  GGUF type  weights and bytes of a block  in the packed engine
-    Q2_0                     42         64 in 18                      each pair of equal scales is merged
-    Q2_0 with groups of 128  42         128 in 34                     it is read as PQ2_0
-    PQ2_0                    142        128 in 34                     it is only reordered
-    PTQ1_0                   143        128 in 28                     its base-3 digits are expanded to two bits
-
-The second is recognised by the distances between its tensors. A matrix of Q2_0 in which any pair differs keeps all its
-scales, so the memory plan counts them all, which is up to 6 % too much. Only Q2_0 is tested against llama.cpp, which
-reads none of the other three.
+Q2_0 has 64 weights in 18 bytes, PQ2_0 has 128 in 34, and PTQ1_0 has 128 in 28. All can hold the same weights, and then
+give identical logits. Only Q2_0 is tested against llama.cpp, which does not read the others.
 """
 
 import numpy as np

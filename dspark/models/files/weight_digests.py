@@ -38,11 +38,11 @@ def file_digest(paths: list[Path], whole: bool = False) -> str:
 
     Model stubs for workers and prefix cache files store these values, so they must not change.
     """
-    return f"digest-whole-files:{_digest_paths(paths)}" if whole else ends_digest(map(_ends, paths))
+    return f"digest-whole-files:{_digest_paths(paths)}" if whole else ends_digest(map(_read_size_and_ends, paths))
 
 
 def digest_contents(files: Sequence[BinaryIO]) -> str:
-    """Return the digest of these open files' bytes in a row. It opens no file to read them. Raises OSError."""
+    """Return the digest of these open files' concatenated bytes, read by descriptor. Raises OSError."""
 
     def compute() -> str:
         digest = xxhash.xxh3_128()
@@ -72,7 +72,7 @@ def ends_digest(files: Iterable[tuple[int, bytes, bytes]]) -> str:
     return digest.hexdigest()
 
 
-def _ends(path: Path) -> tuple[int, bytes, bytes]:
+def _read_size_and_ends(path: Path) -> tuple[int, bytes, bytes]:
     size = path.stat().st_size
     with path.open("rb") as file:
         first = file.read(END_BYTES)

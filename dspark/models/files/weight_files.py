@@ -29,7 +29,7 @@ TOWER_PREFIX = "model.visual."
 GGUF_PART = re.compile(r"-\d{5}-of-((?!00000)\d{5})(?=\.gguf$)")
 """The part number and count in the name of each file of a split GGUF."""
 NO_SAFETENSORS = "no *.safetensors file: only safetensors weights are loaded"
-_LONGEST_NAME = 255
+_MAX_FILE_NAME_BYTES = 255
 
 
 def visible_files(directory: Path, pattern: str) -> list[Path]:
@@ -69,7 +69,7 @@ def gguf_files(name: str) -> list[str]:
 def shards(directory: Path) -> list[str]:
     """Return the files that the index names, even if they are missing. Raises ModelConfigError."""
     file_by_tensor = read_json(directory / INDEX).get("weight_map", {})
-    if not isinstance(file_by_tensor, dict) or not all(map(_is_name, file_by_tensor.values())):
+    if not isinstance(file_by_tensor, dict) or not all(map(_is_valid_file_name, file_by_tensor.values())):
         raise ModelConfigError(f"{directory / INDEX}: weight_map does not name a file for each tensor: fetch it again")
     return sorted(set(file_by_tensor.values()))
 
@@ -82,8 +82,8 @@ def for_text(directory: Path, names: list[str]) -> list[str]:
     return sorted({file for tensor, file in file_by_tensor.items() if not tensor.startswith(TOWER_PREFIX)}) or names
 
 
-def _is_name(name: object) -> bool:
-    return isinstance(name, str) and name.isprintable() and len(name.encode()) <= _LONGEST_NAME
+def _is_valid_file_name(name: object) -> bool:
+    return isinstance(name, str) and name.isprintable() and len(name.encode()) <= _MAX_FILE_NAME_BYTES
 
 
 def listed_weights(directory: Path) -> list[str]:

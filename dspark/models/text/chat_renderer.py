@@ -30,7 +30,7 @@ class ChatRenderer:
 
     template: ChatTemplate | None
     control: ControlText
-    special_texts: Mapping[int, str]
+    special_texts: Mapping[int, str]  # the spelling of each special token, by its id
 
     def describe(self) -> dict[str, Any]:
         """Return the JSON values from which `from_description` builds an equal renderer."""
@@ -54,7 +54,7 @@ class ChatRenderer:
         if self.template is None:
             raise ChatTemplateError(NO_TEMPLATE)
         covered_messages = [self.control.cover_message(message) for message in chat.messages]
-        for message in covered_messages:
+        for message in covered_messages:  # `ChatTokenizer.encode_chat` describes these two keys
             for part in message.pop("appended", ()):
                 message["content"] += self.special_texts[part] if isinstance(part, int) else part
             if message.pop("has_null_content", False):

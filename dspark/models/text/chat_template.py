@@ -75,21 +75,21 @@ class ChatTemplate:
         """Whether the template is older than the variable `tools`, and takes their JSON text and the date instead."""
         return "functions" in self.source and re.search(r"\btools\b", self.source) is None
 
-    def render(self, messages: list[dict[str, Any]], add_generation_prompt: bool, **more: Any) -> str:
+    def render(self, messages: list[dict[str, Any]], add_generation_prompt: bool, **extras: Any) -> str:
         """Render the messages to a prompt. Raises ChatTemplateError.
 
-        `more` holds further template variables. `tools` and `documents` are None unless `more` has them.
+        `extras` holds further template variables. `tools` and `documents` are None unless `extras` has them.
         """
         if self.fault:
             raise ChatTemplateError(f"the model's chat template is {self.fault}")
-        continued = more.pop("continue_final_message", False)
+        continued = extras.pop("continue_final_message", False)
         if continued == IN_REASONING:
             *earlier_messages, last_message = messages
-            prompt = self.render(earlier_messages, True, **more)
+            prompt = self.render(earlier_messages, add_generation_prompt=True, **extras)
             return f"{prompt}{last_message['content']}{last_message['reasoning_content']}"
         if continued:
-            return self._render_unfinished(messages, more)
-        variables = {"tools": None, "documents": None, **self.special_tokens, **more}
+            return self._render_unfinished(messages, extras)
+        variables = {"tools": None, "documents": None, **self.special_tokens, **extras}
         if self._wants_tools_as_text:
             functions = json.dumps(variables["tools"] or [], ensure_ascii=False)
             variables = {"functions": functions, "datetime": _format_now("%b %d %Y")} | variables
@@ -102,9 +102,8 @@ class ChatTemplate:
         """Render up to the end of the last message's content, which a marker locates in any template's output."""
         *earlier_messages, last_message = messages
         marker = uuid.uuid4().hex
-        marked_prompt = self.render(
-            [*earlier_messages, {**last_message, "content": last_message["content"] + marker}], False, **variables
-        )
+        marked_message = {**last_message, "content": last_message["content"] + marker}
+        marked_prompt = self.render([*earlier_messages, marked_message], add_generation_prompt=False, **variables)
         text, found_marker, _ = marked_prompt.partition(marker)
         if not found_marker:
             raise ChatTemplateError("it leaves out the final message's text, so that cannot be continued")
@@ -121,13 +120,13 @@ class _GenerationTag(Extension):
         return nodes.Scope(parser.parse_statements(("name:endgeneration",), drop_needle=True), lineno=line)
 
 
-class _OwnList(list[Any]):
+class _MutableList(list[Any]):
     """A copy of a list that only the template has, so that it may be changed."""
 
 
 def _namespace(*args: Any, **values: Any) -> Namespace:
     return Namespace(
-        *args, **{name: _OwnList(value) if isinstance(value, list) else value for name, value in values.items()}
+        *args, **{name: _MutableList(value) if isinstance(value, list) else value for name, value in values.items()}
     )
 
 
@@ -142,7 +141,9 @@ class _Sandbox(ImmutableSandboxedEnvironment):
 
     def is_safe_attribute(self, obj: Any, attr: str, value: Any) -> bool:
         """Let a template change a list of its own namespace, as Kimi's do."""
-        return (isinstance(obj, _OwnList) and attr in ("append", "pop")) or super().is_safe_attribute(obj, attr, value)
+        return (isinstance(obj, _MutableList) and attr in ("append", "pop")) or super().is_safe_attribute(
+            obj, attr, value
+        )
 
     def call(self, context: Context, function: Any, /, *args: Any, **kwargs: Any) -> Any:
         deadline = cpu_deadline.get()

@@ -55,7 +55,7 @@ class _CoveredText(str):
 class ControlText:
     """Covers and uncovers control tokens in messages.
 
-    `special` are the tokenizer's special tokens, and `flagless` the markers that lack the flag "special".
+    `special` are the tokenizer's special tokens. `flagless` are markers, such as `<think>`, that lack that flag.
     The flagless markers include some models' turn markers, but also markers that models write into visible text. So
     they are covered only in the messages of users and tools.
     """
@@ -64,50 +64,50 @@ class ControlText:
         special_tokens = {token for token in special if token.strip()}
         self.flagless = sorted(flagless)
         all_tokens = special_tokens | set(self.flagless)
-        self._special = re.compile(any_of(special_tokens))
-        self._all = re.compile(any_of(all_tokens))
+        self._special_pattern = re.compile(any_of(special_tokens))
+        self._all_tokens_pattern = re.compile(any_of(all_tokens))
         # A token may also form where two texts are joined, so a token's beginning at the end of a text is covered too.
         # Tokens that begin with a letter or digit are exempt, since any text may end with a letter or digit.
         symbol_tokens = [token for token in all_tokens if not token[0].isalnum()]
         self._token_prefixes = {token[:length] for token in symbol_tokens for length in range(1, len(token))}
-        self._longest = max(map(len, self._token_prefixes), default=0)
+        self._max_prefix_length = max(map(len, self._token_prefixes), default=0)
         characters = sorted(set("".join(all_tokens)))[: _LAST_COVER - _FIRST_COVER + 1]
-        self._cover = {ord(character): _FIRST_COVER + n for n, character in enumerate(characters)}
-        self._uncover = {cover: character for character, cover in self._cover.items()}
-        self._uncover[ord(_HIDDEN_BRACKET)] = ord("<")
+        self._cover_table = {ord(character): _FIRST_COVER + n for n, character in enumerate(characters)}
+        self._uncover_table = {cover: character for character, cover in self._cover_table.items()}
+        self._uncover_table[ord(_HIDDEN_BRACKET)] = ord("<")
 
     def cover_message(self, message: Mapping[str, Any]) -> dict[str, Any]:
         """Return the message with its control tokens covered. `role` stays as it is, because templates compare it."""
-        pattern = self._special if message.get("role") in _TRUSTED_ROLES else self._all
-        covered = {key: value if key == "role" else self._covered(value, pattern) for key, value in message.items()}
+        pattern = self._special_pattern if message.get("role") in _TRUSTED_ROLES else self._all_tokens_pattern
+        covered = {key: value if key == "role" else self._cover_value(value, pattern) for key, value in message.items()}
         if covered.get("role") == "assistant" and isinstance(covered.get("content"), str):
             covered["content"] = hide_tags_in_answer(covered["content"], _HIDDEN_BRACKET)
         return covered
 
     def cover(self, value: Any) -> Any:
         """Cover all control tokens and markers in any other value from a client, such as tools and documents."""
-        return self._covered(value, self._all)
+        return self._cover_value(value, self._all_tokens_pattern)
 
     def uncover(self, text: str) -> str:
-        return text.translate(self._uncover) if has_covers(text) else text
+        return text.translate(self._uncover_table) if has_covers(text) else text
 
-    def _covered(self, value: Any, pattern: re.Pattern[str]) -> Any:
+    def _cover_value(self, value: Any, pattern: re.Pattern[str]) -> Any:
         if isinstance(value, str):
-            text = self._cover_trailing_prefix(pattern.sub(lambda match: match[0].translate(self._cover), value))
+            text = self._cover_trailing_prefix(pattern.sub(lambda match: match[0].translate(self._cover_table), value))
             return _CoveredText(text) if has_covers(text) else text
         if isinstance(value, Mapping):
-            return {self._covered(key, pattern): self._covered(item, pattern) for key, item in value.items()}
+            return {self._cover_value(key, pattern): self._cover_value(item, pattern) for key, item in value.items()}
         if isinstance(value, (list, tuple)):
-            return [self._covered(item, pattern) for item in value]
+            return [self._cover_value(item, pattern) for item in value]
         return value
 
     def _cover_trailing_prefix(self, text: str) -> str:
         """Cover the beginning of a control token at the end of the text. Trailing whitespace is ignored."""
         end = len(text.rstrip())
-        for length in range(min(end, self._longest), 0, -1):
+        for length in range(min(end, self._max_prefix_length), 0, -1):
             piece = text[end - length : end]
             if piece in self._token_prefixes:
-                return text[: end - length] + piece.translate(self._cover) + text[end:]
+                return text[: end - length] + piece.translate(self._cover_table) + text[end:]
         return text
 
 

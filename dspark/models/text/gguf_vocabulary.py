@@ -20,7 +20,7 @@ NFC_KEY = "tokenizer.ggml.normalizer.nfc"
 
 TURN_ENDS = frozenset({"<end_of_turn>", "<turn|>", "<|tool_response>", "<|return|>", "<|call|>"})
 """The tokens that end a turn or a tool call in Gemma and gpt-oss, which a model's files do not always name."""
-_USUAL_ENDS = TURN_ENDS | {
+_WELL_KNOWN_END_TOKENS = TURN_ENDS | {
     "<|eot|>",
     "<|eot_id|>",
     "<|eom_id|>",
@@ -30,8 +30,10 @@ _USUAL_ENDS = TURN_ENDS | {
     "<|end|>",
     "<eos>",
 }
-_SOLAR_ENDS = frozenset({"<|calls|>", "<|flush|>"})
-_HARMONY = frozenset({"<|start|>", "<|channel|>", "<|constrain|>", "<|message|>", "<|end|>", "<|return|>", "<|call|>"})
+_SOLAR_END_TOKENS = frozenset({"<|calls|>", "<|flush|>"})
+_HARMONY_MARKERS = frozenset(
+    {"<|start|>", "<|channel|>", "<|constrain|>", "<|message|>", "<|end|>", "<|return|>", "<|call|>"}
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,8 +65,8 @@ class GgufTokenizer:
 
 def check_kind(model: str, pre: str) -> None:
     """Raise ModelConfigError for an unknown algorithm or splitting, since a guess would silently give other tokens."""
-    if model not in _MODELS:
-        raise ModelConfigError(f"tokenizer.ggml.model {model!r} is not supported: only {', '.join(_MODELS)} are")
+    if model not in _BUILDERS:
+        raise ModelConfigError(f"tokenizer.ggml.model {model!r} is not supported: only {', '.join(_BUILDERS)} are")
     if model == "gpt2":
         split_of(pre)
 
@@ -73,19 +75,21 @@ def build(meta: GgufTokenizer) -> Tokenizer:
     """Build the tokenizer. Raises ModelConfigError."""
     check_kind(meta.model, meta.pre)
     _check(meta)
-    tokenizer = _MODELS[meta.model](meta)
+    tokenizer = _BUILDERS[meta.model](meta)
     if meta.needs_nfc:
         later_steps = [] if tokenizer.normalizer is None else [tokenizer.normalizer]
         tokenizer.normalizer = normalizers.Sequence([normalizers.NFC(), *later_steps])
     # GGUFs make the markers of Gemma 4 and gpt-oss ordinary text, for llama.cpp's parsers. The original tokenizers have
     # them as special tokens, which a message cannot inject.
-    user_defined_tokens = _added(meta, TokenType.USER_DEFINED)
-    markers = {token.content for token in user_defined_tokens} if meta.model == "gemma4" else _HARMONY
-    tokenizer.add_special_tokens(_added(meta, TokenType.CONTROL, TokenType.UNKNOWN))
+    user_defined_tokens = _list_added_tokens(meta, TokenType.USER_DEFINED)
+    markers = {token.content for token in user_defined_tokens} if meta.model == "gemma4" else _HARMONY_MARKERS
+    tokenizer.add_special_tokens(_list_added_tokens(meta, TokenType.CONTROL, TokenType.UNKNOWN))
     tokenizer.add_special_tokens([token for token in user_defined_tokens if token.content in markers])
     # These stay visible in the output, as the markers around a model's reasoning do.
     tokenizer.add_tokens([token for token in user_defined_tokens if token.content not in markers])
-    add_bos = (meta.model != "gpt2" or split_of(meta.pre).adds_bos) if meta.add_bos is None else meta.add_bos
+    add_bos = meta.add_bos
+    if add_bos is None:
+        add_bos = meta.model != "gpt2" or split_of(meta.pre).adds_bos
     add_bos = add_bos or meta.model == "gemma4"  # its early GGUFs wrongly say no, and llama.cpp overrules them too
     leading_tokens = [("bos", meta.bos_id)] if add_bos and meta.bos_id is not None else []
     trailing_tokens = [("eos", meta.eos_id)] if meta.add_eos else []
@@ -114,14 +118,14 @@ def end_ids(meta: GgufTokenizer) -> tuple[int, ...]:
     """
     unknown_id = meta.other_tokens.get("unk_token")
     texts = set(meta.tokens)
-    end_texts = _USUAL_ENDS - {"<|end|>"} if texts >= _HARMONY else _USUAL_ENDS
-    if texts >= _SOLAR_ENDS:
-        end_texts = (end_texts - {"<|end|>"}) | _SOLAR_ENDS
+    end_texts = _WELL_KNOWN_END_TOKENS - {"<|end|>"} if texts >= _HARMONY_MARKERS else _WELL_KNOWN_END_TOKENS
+    if texts >= _SOLAR_END_TOKENS:
+        end_texts = (end_texts - {"<|end|>"}) | _SOLAR_END_TOKENS
     well_known_ids = (token for token, text in enumerate(meta.tokens) if text in end_texts and token != unknown_id)
     return (meta.eos_id, *meta.other_eos_ids, *well_known_ids)
 
 
-def _added(meta: GgufTokenizer, *kinds: TokenType) -> list[AddedToken]:
+def _list_added_tokens(meta: GgufTokenizer, *kinds: TokenType) -> list[AddedToken]:
     # Phi-3's markers take the white space after them, which its GGUFs do not state.
     strips = meta.architecture == "phi3"
     return [
@@ -131,7 +135,7 @@ def _added(meta: GgufTokenizer, *kinds: TokenType) -> list[AddedToken]:
     ]
 
 
-def _byte_level(meta: GgufTokenizer) -> Tokenizer:
+def _build_byte_level(meta: GgufTokenizer) -> Tokenizer:
     split = split_of(meta.pre)
     # SmolLM3 has Llama 3's vocabulary, some of whose tokens no merges lead to, under a name that does not say so.
     tokenizer = _build_bpe(meta, ignore_merges=split.whole_pieces or meta.architecture == "smollm3")
@@ -139,7 +143,7 @@ def _byte_level(meta: GgufTokenizer) -> Tokenizer:
     return tokenizer
 
 
-def _gemma4(meta: GgufTokenizer) -> Tokenizer:
+def _build_gemma4(meta: GgufTokenizer) -> Tokenizer:
     """Build Gemma 4's tokenizer, which is BPE on SentencePiece's alphabet, without a pre-tokenizer."""
     tokenizer = _build_bpe(meta, byte_fallback=True)
     tokenizer.normalizer = normalizers.Replace(" ", SPACE)
@@ -169,7 +173,7 @@ def _check_merges(merges: list[tuple[str, str]], vocabulary: dict[str, int]) -> 
             raise ModelConfigError(f"tokenizer.ggml.merges has '{left} {right}' of no tokens: fetch the file again")
 
 
-def _sentencepiece(meta: GgufTokenizer) -> Tokenizer:
+def _build_sentencepiece(meta: GgufTokenizer) -> Tokenizer:
     """Build SentencePiece as BPE. Every split of a token into two tokens is a merge, ranked by the token's score."""
     pieces = zip(meta.tokens, meta.scores, meta.token_types, strict=True)
     scores = {text: score for text, score, kind in pieces if kind == TokenType.NORMAL}
@@ -188,4 +192,4 @@ def _sentencepiece(meta: GgufTokenizer) -> Tokenizer:
     return tokenizer
 
 
-_MODELS = {"gpt2": _byte_level, "llama": _sentencepiece, "gemma4": _gemma4}
+_BUILDERS = {"gpt2": _build_byte_level, "llama": _build_sentencepiece, "gemma4": _build_gemma4}

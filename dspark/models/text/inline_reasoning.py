@@ -1,9 +1,10 @@
-"""Tells the reasoning at the start of an earlier answer from an answer that merely mentions its tags.
+"""Splits an assistant message in a chat's history into its `<think>` reasoning and its answer.
 
-Many templates drop all text before the last `</think>` of an assistant's message. That is right for reasoning, which
-clients send back inline, and without `<think>` where the prompt had opened it. Models write the tag at the start of a
-line, or glue it to whatever came last, and then begin their answer. So a tag is a mention only if what follows cannot
-begin an answer, or if it closes a later `<think>`. Code blocks do not matter, since reasoning often leaves one open.
+Many chat templates drop all text before the last `</think>`. That is right for reasoning that a client sends back,
+which may lack its `<think>` if the prompt had opened it. But it would cut an answer that merely *mentions* the tag.
+
+A closing tag counts as a mention only if the text after it cannot begin an answer, as with a comma, or if it closes a
+later `<think>`. Code blocks are ignored, since reasoning often leaves one open.
 """
 
 import re
@@ -15,10 +16,10 @@ _TAG = f"(?:{_OPENING}|{_CLOSING})"
 """Some families put a prefix before the word, as in `<seed:think>`."""
 _PUNCTUATION = r"[,;)\]}\u2019\u201d\u3001\u3002\u300b\u300d\u300f\u3011\uff09\uff0c]|[.:!?](?!\S)"
 """The marks that no answer begins with, including Chinese and Japanese punctuation."""
-_SENTENCE_GOES_ON = rf"""["'`*]{{0,2}}(?:{_PUNCTUATION})|(?:["'`]|``|\*\*)(?!\S)| [a-z]"""
-_MENTION = rf"(?<=[^\n]){_CLOSING}(?:{_SENTENCE_GOES_ON})|(?<![!-~])`{_CLOSING}`"
-"""The second form is code in a script without spaces, where a letter follows the backtick."""
-_TAGS = re.compile(rf"{_MENTION}|(?P<opening>\n{_OPENING})|(?P<closing>{_CLOSING})")
+_SENTENCE_CONTINUES = rf"""["'`*]{{0,2}}(?:{_PUNCTUATION})|(?:["'`]|``|\*\*)(?!\S)| [a-z]"""
+_MENTION = rf"(?<=[^\n]){_CLOSING}(?:{_SENTENCE_CONTINUES})|(?<![!-~])`{_CLOSING}`"
+"""A closing tag in mid-sentence, or in backticks, as in Chinese text, where no space follows the last backtick."""
+_MENTION_OR_TAG = re.compile(rf"{_MENTION}|(?P<opening>\n{_OPENING})|(?P<closing>{_CLOSING})")
 _LEADING_OPENING = re.compile(rf"\A\s*{_OPENING}")
 _ANY_CLOSING = re.compile(_CLOSING)
 _TAG_START = re.compile(f"(?={_TAG})<")
@@ -41,7 +42,7 @@ def _find_end_of_reasoning(text: str, start: int) -> re.Match[str] | None:
     if tag_without_thoughts := _ANY_CLOSING.match(text, start):
         return tag_without_thoughts
     is_in_block = False
-    for tag in _TAGS.finditer(text, start):
+    for tag in _MENTION_OR_TAG.finditer(text, start):
         if tag["closing"] and not is_in_block:
             return tag
         is_in_block = bool(tag["opening"])
@@ -54,14 +55,14 @@ def replace_thoughts(reasoning: str, thoughts: str) -> str:
     return f"{opening[0] if opening else ''}{thoughts}\n{reasoning[reasoning.rindex('</') :]}"
 
 
-def hide_tags_in_answer(text: str, stand_in: str) -> str:
+def hide_tags_in_answer(text: str, replacement: str) -> str:
     """Replace the `<` of each tag that follows the leading reasoning, so that a template finds none of them."""
     if "think>" not in text:
         return text
     reasoning, answer = split_reasoning(text)
     if not reasoning and _LEADING_OPENING.match(text):  # the reasoning is unfinished, so there is no answer
         return text
-    return reasoning + _TAG_START.sub(stand_in, answer)
+    return reasoning + _TAG_START.sub(replacement, answer)
 
 
 def join_answers(texts: Sequence[str]) -> str:

@@ -1,4 +1,4 @@
-"""The inputs of embedding models and cross-encoders, and how a cross-encoder wants a query and a document joined."""
+"""The tokenized inputs of embedding models and rerankers, and the format that joins a query and a document."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -9,7 +9,7 @@ from numpy.typing import NDArray
 
 @dataclass(frozen=True, slots=True, eq=False)
 class TokenSequence:
-    """One input of a model that reads it whole. Its length is its number of tokens."""
+    """One tokenized input of an embedding model or a reranker."""
 
     ids: NDArray[np.int32]
     second_type_start: int | None = None

@@ -29,7 +29,7 @@ class Readout:
     template_variables: Mapping[str, Any] = field(default_factory=dict)
     """What a reranker's chat template gets besides the messages, such as `add_generation_prompt`."""
     refusal: str | None = None
-    """The description of the model for an error message, if its scores are not probabilities of tokens."""
+    """If dspark cannot get scores from the model, a description of it for the error message."""
 
 
 CHAT_READOUT = Readout()

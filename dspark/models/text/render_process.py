@@ -1,4 +1,7 @@
-"""The child process in which a server renders the chats of large requests. The payloads of its calls are JSON."""
+"""The child process in which a server renders the chat template for large requests, with a limit on its memory.
+
+The server first calls `load` with the JSON of `ChatRenderer.describe`, and then `render` with that of each chat.
+"""
 
 import json
 from datetime import datetime
@@ -11,10 +14,10 @@ from dspark.process.calls.messages import CallReply
 
 MAX_MEMORY_BYTES = 256 * 2**20
 MAX_REPLY_BYTES = 32 * 2**20
-"""Eight times the largest body. A template that indents a deeply nested value can write gigabytes."""
+"""Eight times the largest request body. A template that indents a deeply nested value can write gigabytes."""
 
 
-class _Functions:
+class _RenderService:
     _renderer: ChatRenderer
 
     def load(self, payload: bytes) -> CallReply:
@@ -23,7 +26,7 @@ class _Functions:
 
     def render(self, payload: bytes, fixed_time: str | None) -> CallReply:
         chat_template.fixed_time.set(datetime.fromisoformat(fixed_time) if fixed_time else None)
-        # Covers are lone surrogates, for each of which UTF-8's decoder would call an error handler.
+        # The text may have lone surrogates (see `control_text.py`), each of which would need an error handler in UTF-8.
         text = self._renderer.render(ChatTemplateInput(*json.loads(payload))).encode("unicode_escape")
         if len(text) > MAX_REPLY_BYTES:
             raise MemoryError
@@ -32,5 +35,5 @@ class _Functions:
 
 if __name__ == "__main__":
     system.limit_memory(MAX_MEMORY_BYTES)
-    functions = _Functions()
-    child.serve(lambda: {"load": functions.load, "render": functions.render})
+    service = _RenderService()
+    child.serve(lambda: {"load": service.load, "render": service.render})

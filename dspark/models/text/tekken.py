@@ -1,4 +1,4 @@
-"""Mistral's `tekken.json`, for a directory without a tokenizer.json. transformers converts it."""
+"""Loads Mistral's tokenizer file `tekken.json` through transformers, for a directory without a tokenizer.json."""
 
 from contextlib import ExitStack
 from importlib.util import find_spec
@@ -15,33 +15,33 @@ FILE = "tekken.json"
 
 
 def converted(file: Path, template: str) -> tuple[Tokenizer, str, dict[str, Any]]:
-    """The tokenizer, its template and its named tokens. Raises ModelConfigError.
+    """Return the tokenizer, its chat template, and its special tokens by name. Raises ModelConfigError.
 
-    `template` is the directory's. If it is empty, mistral-common writes the one for this version of the tokenizer.
+    `template` is the directory's chat template. If it is empty, mistral-common generates the template.
     """
-    needs = (
+    missing_packages_message = (
         f"{file.parent} has a {FILE} and no tokenizer.json, and two more packages are needed to read that: "
         f"run `{install_command('mistral-common', 'transformers>=5.27')}`, or use a GGUF of the model"
     )
-    # Without it transformers would go on, and give no template.
+    # Without mistral-common, transformers would silently return no template.
     if not template and find_spec("mistral_common") is None:
-        raise ModelConfigError(needs)
-    plain = read_text(file).encode()
+        raise ModelConfigError(missing_packages_message)
+    utf8_content = read_text(file).encode()
     try:
         from transformers.integrations.mistral.tokenizer import convert_tekken_tokenizer
 
         with ExitStack() as stack:
-            readable = file
-            if len(plain) != file.stat().st_size:  # it takes only a file, and none with a byte order mark
-                readable = Path(stack.enter_context(TemporaryDirectory())) / FILE
-                readable.write_bytes(plain)
-            loaded = convert_tekken_tokenizer(str(readable), template or None)
+            readable_file = file
+            if len(utf8_content) != file.stat().st_size:  # transformers needs a file without a byte order mark
+                readable_file = Path(stack.enter_context(TemporaryDirectory())) / FILE
+                readable_file.write_bytes(utf8_content)
+            loaded = convert_tekken_tokenizer(str(readable_file), template or None)
     except ImportError:
-        raise ModelConfigError(needs) from None
+        raise ModelConfigError(missing_packages_message) from None
     except (ValueError, KeyError, TypeError, AttributeError) as error:
         raise ModelConfigError(f"{file} is no whole tokenizer ({error!r}): copy or download the file again") from None
     tokenizer: Tokenizer = loaded.backend_tokenizer
-    # Mistral's models have seen no text without this token before it, and the conversion leaves it out.
-    first = ("bos", loaded.bos_token_id)
-    tokenizer.post_processor = processors.TemplateProcessing(single="bos $A", special_tokens=[first])
+    # Mistral's models were trained with BOS before every text, but the converted tokenizer does not add it.
+    bos_token = ("bos", loaded.bos_token_id)
+    tokenizer.post_processor = processors.TemplateProcessing(single="bos $A", special_tokens=[bos_token])
     return tokenizer, loaded.chat_template or "", dict(loaded.special_tokens_map)

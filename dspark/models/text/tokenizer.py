@@ -31,7 +31,7 @@ __all__ = ["ChatTemplateError", "ChatTokenizer", "from_directory", "from_gguf"]
 _BYTE_PIECES = {f"<0x{byte:02X}>": bytes([byte]) for byte in range(256)}
 # Unicode normalisation (NFC, NFKC) shrinks a text's bytes by at most this factor.
 _NORMALIZED_BYTES = 4
-_PROBE = "Hello w\u00f6rld,\n  2024 \u4f60\u597d"
+_ROUND_TRIP_TEXT = "Hello w\u00f6rld,\n  2024 \u4f60\u597d"
 
 
 def _byte_alphabet() -> dict[int, int]:
@@ -40,10 +40,9 @@ def _byte_alphabet() -> dict[int, int]:
     Characters below 256 that stand for no byte map to U+FFFF, which cannot be mistaken for a byte.
     """
     printable = [*range(33, 127), *range(161, 173), *range(174, 256)]
-    unprintable = [b for b in range(256) if b not in printable]
-    return (
-        dict.fromkeys(unprintable, 0xFFFF) | {b: b for b in printable} | {256 + n: b for n, b in enumerate(unprintable)}
-    )
+    unprintable = [byte for byte in range(256) if byte not in printable]
+    table = dict.fromkeys(unprintable, 0xFFFF) | {byte: byte for byte in printable}
+    return table | {256 + index: byte for index, byte in enumerate(unprintable)}
 
 
 _BYTE_BY_CHARACTER = _byte_alphabet()
@@ -72,22 +71,24 @@ class ChatTokenizer:
     ) -> None:
         self._tokenizer = tokenizer
         self.file_digest = file_digest
-        self._added = tokenizer.get_added_tokens_decoder()
-        self.special_texts = {i: added.content for i, added in self._added.items() if added.special}
+        self._added_tokens = tokenizer.get_added_tokens_decoder()
+        self.special_texts = {i: added.content for i, added in self._added_tokens.items() if added.special}
         self.vocab_size = tokenizer.get_vocab_size()
         self.eos_ids = tuple(dict.fromkeys(eos_ids))
         model = tokenizer.model
         has_spaces = model.token_to_id(gguf_vocabulary.SPACE) is not None
-        self._sentencepiece = isinstance(model, models.BPE) and model.byte_fallback and has_spaces
-        self.pieces = pieces or [self._piece(token, model.id_to_token(token)) for token in range(self.vocab_size)]
-        self.max_token_bytes = self._longest_token()
+        self._is_sentencepiece = isinstance(model, models.BPE) and model.byte_fallback and has_spaces
+        self.pieces = pieces or [self._token_bytes(token, model.id_to_token(token)) for token in range(self.vocab_size)]
+        self.max_token_bytes = self._find_max_token_bytes()
         self.named_tokens = dict(special_tokens)
         self.template_source = template
         self.has_chat_template = bool(template)
-        markers = find_markers((added.content for added in self._added.values()), template, special_tokens.values())
+        markers = find_markers(
+            (added.content for added in self._added_tokens.values()), template, special_tokens.values()
+        )
         self._control = ControlText(self.special_texts.values(), markers)
         self._template = ChatTemplate(template, special_tokens, self._control.uncover) if template else None
-        self._plain = {at_start: _without_added_tokens(tokenizer, at_start) for at_start in (True, False)}
+        self._plain_tokenizers = {at_start: _without_added_tokens(tokenizer, at_start) for at_start in (True, False)}
 
     @cached_property
     def pieces_digest(self) -> bytes:
@@ -108,30 +109,30 @@ class ChatTokenizer:
 
     def with_template(self, template: str) -> ChatTokenizer:
         """Return a tokenizer with the same vocabulary and another chat template. Raises ModelConfigError."""
-        eos_ids = (*self.eos_ids, *_turn_ends(self._tokenizer, template))
-        named_tokens = self.named_tokens
-        digest = self.file_digest
+        eos_ids = (*self.eos_ids, *_list_turn_end_ids(self._tokenizer, template))
         tokenizer = ChatTokenizer(
-            self._tokenizer, template, special_tokens=named_tokens, eos_ids=eos_ids, file_digest=digest
+            self._tokenizer, template, special_tokens=self.named_tokens, eos_ids=eos_ids, file_digest=self.file_digest
         )
         tokenizer.readout = self.readout
         return tokenizer.with_system_prompt(self.default_system_prompt)
 
-    def _piece(self, token: int, text: str | None) -> bytes:
-        if token in self._added:
-            text = self._added[token].content
+    def _token_bytes(self, token: int, text: str | None) -> bytes:
+        if token in self._added_tokens:
+            text = self._added_tokens[token].content
         if text is None or token in self.special_texts:
             return b""
-        if self._sentencepiece:
+        if self._is_sentencepiece:
             return _BYTE_PIECES.get(text) or text.replace(gguf_vocabulary.SPACE, " ").encode()
         try:
-            return text.encode() if token in self._added else text.translate(_BYTE_BY_CHARACTER).encode("latin-1")
+            return (
+                text.encode() if token in self._added_tokens else text.translate(_BYTE_BY_CHARACTER).encode("latin-1")
+            )
         except UnicodeEncodeError:  # not every character stands for a byte
             return text.encode()
 
-    def _longest_token(self) -> int:
+    def _find_max_token_bytes(self) -> int:
         """Return the maximum number of bytes of text that one token can stand for."""
-        longest = max([*map(len, self.pieces), *(len(added.content.encode()) for added in self._added.values())])
+        longest = max([*map(len, self.pieces), *(len(added.content.encode()) for added in self._added_tokens.values())])
         return longest * (1 if self._tokenizer.normalizer is None else _NORMALIZED_BYTES)
 
     def encode(self, text: str, add_special: bool = False) -> list[int]:
@@ -147,7 +148,7 @@ class ChatTokenizer:
         splitter = Tokenizer(models.WordLevel({"": 0}, unk_token=""))
         if self._tokenizer.pre_tokenizer is not None:
             splitter.pre_tokenizer = self._tokenizer.pre_tokenizer
-        splitter.add_tokens([added for added in self._added.values() if not added.special])
+        splitter.add_tokens([added for added in self._added_tokens.values() if not added.special])
         return str(splitter.to_str())
 
     def decode_bytes(self, ids: Sequence[int]) -> bytes:
@@ -234,12 +235,9 @@ class ChatTokenizer:
         stretch_start_char = 0
         stretch_start_token = 0
         for index, (token, (token_start_char, token_end_char)) in enumerate(zip(tokens, encoding.offsets, strict=True)):
-            if token in self._added:
-                ids += self._encode_stretch(
-                    text[stretch_start_char:token_start_char],
-                    tokens[stretch_start_token:index],
-                    stretch_start_char == 0,
-                )
+            if token in self._added_tokens:
+                stretch_text = text[stretch_start_char:token_start_char]
+                ids += self._encode_stretch(stretch_text, tokens[stretch_start_token:index], stretch_start_char == 0)
                 ids.append(token)
                 stretch_start_char = token_end_char
                 stretch_start_token = index + 1
@@ -248,7 +246,10 @@ class ChatTokenizer:
         )
 
     def _encode_stretch(self, text: str, ids: list[int], at_start: bool) -> list[int]:
-        return _encode(self._plain[at_start], self._control.uncover(text), False) if has_covers(text) else ids
+        """Return `ids`, the stretch's tokens so far, or encode it again as plain text if it has covered characters."""
+        return (
+            _encode(self._plain_tokenizers[at_start], self._control.uncover(text), False) if has_covers(text) else ids
+        )
 
     def _with_special(self, ids: list[int]) -> list[int]:
         """Add the tokens that the tokenizer puts around a text, such as BOS."""
@@ -277,7 +278,7 @@ def _without_added_tokens(tokenizer: Tokenizer, at_start: bool) -> Tokenizer:
     return plain
 
 
-def _turn_ends(tokenizer: Tokenizer, template: str, *named: str) -> list[int]:
+def _list_turn_end_ids(tokenizer: Tokenizer, template: str, *named: str) -> list[int]:
     """Return the ids of the `named` tokens, and of the well-known end-of-turn tokens that the template writes."""
     texts = (*named, *sorted(end for end in gguf_vocabulary.TURN_ENDS if end in template))
     return [token for token in map(tokenizer.token_to_id, texts) if token is not None]
@@ -310,13 +311,13 @@ def from_directory(path: Path, eos_ids: Sequence[int]) -> ChatTokenizer:
         digest = hashlib.sha256(file.read_bytes()).digest()
     else:
         tokenizer = stored_tokenizer(path)
-    turn_end_ids = _turn_ends(tokenizer, template, named_tokens.get("eos_token", ""))
+    turn_end_ids = _list_turn_end_ids(tokenizer, template, named_tokens.get("eos_token", ""))
     chat_tokenizer = ChatTokenizer(
         tokenizer, template, special_tokens=named_tokens, eos_ids=(*eos_ids, *turn_end_ids), file_digest=digest
     )
     chat_tokenizer.readout = read_readout(path, chat_tokenizer.vocab_size)
     # SentencePiece puts a space before a text.
-    if chat_tokenizer.decode(chat_tokenizer.encode(_PROBE)).removeprefix(" ") != _PROBE:
+    if chat_tokenizer.decode(chat_tokenizer.encode(_ROUND_TRIP_TEXT)).removeprefix(" ") != _ROUND_TRIP_TEXT:
         raise ModelConfigError(
             f"{file} does not give text back byte for byte: "
             "only byte-level BPE and SentencePiece BPE with byte_fallback are supported"

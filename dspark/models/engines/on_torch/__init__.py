@@ -1,1 +1,1 @@
-"""Networks on torch's operators: the reference, and what runs on GPUs."""
+"""The torch engine, which runs on GPUs, and is the reference for the CPU kernels. `engine.py` is the entry point."""

@@ -1,8 +1,8 @@
-"""Activations that give a number the same bits wherever in a tensor it lies, in fp32 on a CPU.
+"""Batch-invariant activation functions: in fp32 on a CPU, an element's result does not depend on its place in a tensor.
 
-torch's `sigmoid`, `silu`, `softplus` and `gelu` do not. They compute what is left after the last pair of full vectors
-with the C library, and that rest moves with the number of rows and of threads. `exp`, `log1p`, `tanh` and plain
-arithmetic treat it like the other numbers. Other devices and dtypes promise no bits, and keep torch's single kernels.
+torch's `sigmoid`, `silu`, `softplus` and `gelu` compute most elements with SIMD, but the tail with the C library, which
+rounds differently. Which elements are in the tail depends on the batch size and the threads. So they are rebuilt here
+from `exp`, `log1p` and arithmetic, which have no such tail. Other devices and dtypes keep torch's fused kernels.
 """
 
 import math
@@ -17,25 +17,25 @@ GELU_CUBIC = 0.044715 * GELU_SLOPE
 
 
 def sigmoid(x: Tensor) -> Tensor:
-    return _sigmoid_of_minus(x.neg()) if _keeps_bits(x) else x.sigmoid()
+    return _sigmoid_of_minus(x.neg()) if _must_be_batch_invariant(x) else x.sigmoid()
 
 
 def silu(x: Tensor) -> Tensor:
-    return sigmoid(x).mul_(x) if _keeps_bits(x) else F.silu(x)
+    return sigmoid(x).mul_(x) if _must_be_batch_invariant(x) else F.silu(x)
 
 
 def softplus(x: Tensor) -> Tensor:
-    return x.abs().neg_().exp_().log1p_().add_(x.clamp(min=0)) if _keeps_bits(x) else F.softplus(x)
+    return x.abs().neg_().exp_().log1p_().add_(x.clamp(min=0)) if _must_be_batch_invariant(x) else F.softplus(x)
 
 
 def gelu(x: Tensor) -> Tensor:
     """Compute GELU in its tanh form."""
-    if not _keeps_bits(x):
+    if not _must_be_batch_invariant(x):
         return F.gelu(x, approximate="tanh")
     return _sigmoid_of_minus((x * x).mul_(-GELU_CUBIC).sub_(GELU_SLOPE).mul_(x)).mul_(x)
 
 
-def _keeps_bits(x: Tensor) -> bool:
+def _must_be_batch_invariant(x: Tensor) -> bool:
     return x.device.type == "cpu" and x.dtype is torch.float32
 
 

@@ -1,7 +1,7 @@
 """Plans the attention of a batch on a GPU, so that each layer makes few kernel calls.
 
-A *segment* is one request's new tokens, and a *slot* is its part of the KV cache. Segments are grouped into *blocks*,
-each of which attends in one call that reads the KV cache in place. Usually one block has all decoding requests, and
+A *segment* is one request's new tokens, and a *slot* is its part of the KV cache. Segments are grouped into batches,
+each of which attends in one call that reads the KV cache in place. Usually one batch has all decoding requests, and
 another has the prefill chunks of more than 32 tokens.
 
 The calls use flash decoding (`SplitKeys`) if Triton works on the GPU, and otherwise torch's attention with masks.
@@ -36,26 +36,28 @@ class Attention(Protocol):
 class SplitAttention:
     """An `Attention` that uses the flash decoding kernels of `SplitKeys`."""
 
-    def __init__(self, cache: KVCache, runs: SplitAttentionMetadata) -> None:
+    def __init__(self, cache: KVCache, metadata: SplitAttentionMetadata) -> None:
         self._cache = cache
-        self._runs = runs
+        self._metadata = metadata
 
     def __call__(self, layer: int, q: Tensor, new: tuple[Tensor, Tensor] | None, sinks: Tensor | None) -> Tensor:
         cache = self._cache
-        runs = self._runs
-        cache.store(layer, runs.slots, runs.latest, new)
+        metadata = self._metadata
+        cache.store(layer, metadata.slots, metadata.latest, new)
         cached = cache.keys[layer], cache.values[layer]
-        return cache.split_keys(q, *cached, runs, window=cache.kinds[layer].window, sinks=sinks)
+        return cache.split_keys(q, *cached, metadata, window=cache.kinds[layer].window, sinks=sinks)
 
 
-class _Blockwise:
-    """An `Attention` that calls each block's `Attention` for that block's tokens."""
+class _AttentionByBatch:
+    """An `Attention` that calls a separate `Attention` for each range of tokens."""
 
-    def __init__(self, parts: Sequence[tuple[slice, Attention]]) -> None:
-        self._parts = parts
+    def __init__(self, attentions: Sequence[tuple[slice, Attention]]) -> None:
+        self._attentions = attentions
 
     def __call__(self, layer: int, q: Tensor, new: tuple[Tensor, Tensor] | None, sinks: Tensor | None) -> Tensor:
-        outputs = [part(layer, q[rows], new and (new[0][rows], new[1][rows]), sinks) for rows, part in self._parts]
+        outputs = []
+        for rows, attention in self._attentions:
+            outputs.append(attention(layer, q[rows], None if new is None else (new[0][rows], new[1][rows]), sinks))
         return outputs[0] if len(outputs) == 1 else torch.cat(outputs)
 
 
@@ -65,29 +67,29 @@ def even_attention(cache: KVCache, slots: Tensor, positions: Tensor, span: int) 
     `slots` [requests] and `positions` [requests, tokens of each] are on the device, and `span` is above every position.
     Requests that only pad the batch share a slot that no other request has.
     """
-    runs = SplitAttentionMetadata.even(slots, positions, span)
+    metadata = SplitAttentionMetadata.even(slots, positions, span)
     requests, width = positions.shape
     if not cache.split_keys.unused_because:
-        return SplitAttention(cache, runs)
+        return SplitAttention(cache, metadata)
     # Gathering slots into a copy triples their memory traffic. So from a third of all slots on, read all in place.
     gathered_slots = slots if 3 * requests < cache.slots else None
     columns = torch.arange(width, device=slots.device).repeat(requests)
-    return BatchedAttention(cache, runs.slots, runs.latest, span, columns=columns, width=width, among=gathered_slots)
+    return BatchedAttention(
+        cache, metadata.slots, metadata.latest, span, columns=columns, width=width, read_slots=gathered_slots
+    )
 
 
-class LaidOut(NamedTuple):
-    """The inputs of a pass on the device, with its tokens reordered block by block.
-
-    `ids` are the token ids. `places` holds the new index of every token, and `wanted` the new index of each token with
-    logits. `more` holds the extra arrays that the caller gave to `lay_out`.
-    """
+class DeviceInputs(NamedTuple):
+    """The inputs of a pass on the device, with its tokens reordered so that each attention batch is contiguous."""
 
     ids: Tensor
     positions: Tensor
     attention: Attention
     places: Tensor
-    wanted: Tensor
-    more: Sequence[Tensor]
+    """The index of every token after the reordering."""
+    logit_indices: Tensor
+    """The new index of each token that needs logits."""
+    extra_arrays: Sequence[Tensor]
 
 
 def lay_out(
@@ -95,52 +97,51 @@ def lay_out(
     segments: Sequence[Segment],
     logit_rows: Sequence[int] | None,
     staging: DeviceStaging,
-    more: Sequence[np.ndarray] = (),
-) -> LaidOut:
-    """Group the segments into blocks, and send all inputs of the pass to the device in one upload.
+    extra_arrays: Sequence[np.ndarray] = (),
+) -> DeviceInputs:
+    """Group the segments into attention batches, and send all inputs of the pass to the device in one upload.
 
-    `logit_rows` are the indices of the tokens that need logits, or None for all. `more` are extra arrays to upload.
+    `logit_rows` are the indices of the tokens that need logits, or None for all. `extra_arrays` join the upload.
     """
-    for segment in (segment for segment in segments if segment.slot in cache.spoiled):
-        cache.clear(segment.slot, slice(segment.start, None))
-        cache.spoiled.remove(segment.slot)
+    for segment in segments:
+        if segment.slot in cache.spoiled:  # its stale entries may be NaN, which no mask hides
+            cache.clear(segment.slot, slice(segment.start, None))
+            cache.spoiled.remove(segment.slot)
+
     uses_flash_decoding = not cache.split_keys.unused_because
-    blocks = blocks_of(segments, padded=not uses_flash_decoding)
+    batches = blocks_of(segments, padded=not uses_flash_decoding)
     segment_offsets = np.cumsum([0, *(len(segment.tokens) for segment in segments)])
     order = np.concatenate(
-        [np.arange(segment_offsets[n], segment_offsets[n + 1]) for block in blocks for n in block.segments]
+        [np.arange(segment_offsets[n], segment_offsets[n + 1]) for batch in batches for n in batch.segments]
     )
+    # Four rows: each token's id, slot, position, and index within its segment.
     token_table = np.array([(t, s.slot, s.start + i, i) for s in segments for i, t in enumerate(s.tokens)])[order].T
     inverse_order = order.argsort()
-    offsets_by_block = [np.cumsum([0, *(len(segments[n].tokens) for n in block.segments)]) for block in blocks]
-    (ids, slots, positions, columns), places, logit_indices, *uploaded_tables = staging.upload(
+    offsets_by_batch = [np.cumsum([0, *(len(segments[n].tokens) for n in batch.segments)]) for batch in batches]
+    (ids, slots, positions, columns), new_indices, logit_indices, *uploaded_tables = staging.upload(
         token_table,
         inverse_order,
         inverse_order if logit_rows is None else inverse_order[list(logit_rows)],
-        *offsets_by_block,
-        *more,
+        *offsets_by_batch,
+        *extra_arrays,
     )
-    parts: list[tuple[slice, Attention]] = []
+
+    attentions: list[tuple[slice, Attention]] = []
     rows = slice(0)
-    for block, host_offsets, device_offsets in zip(
-        blocks, offsets_by_block, uploaded_tables[: len(offsets_by_block)], strict=True
+    for batch, host_offsets, device_offsets in zip(
+        batches, offsets_by_batch, uploaded_tables[: len(offsets_by_batch)], strict=True
     ):
         rows = slice(rows.stop, rows.stop + int(host_offsets[-1]))
         coordinates = slots[rows], positions[rows]
         if uses_flash_decoding:
-            parts.append(
-                (
-                    rows,
-                    SplitAttention(
-                        cache, SplitAttentionMetadata(*coordinates, device_offsets, block.width, block.span)
-                    ),
-                )
-            )
-        elif len(block.segments) == 1:  # no padding is needed, and a single token needs no mask
-            parts.append((rows, RaggedAttention(cache, [segments[block.segments[0]]])))
+            metadata = SplitAttentionMetadata(*coordinates, device_offsets, batch.width, batch.span)
+            attentions.append((rows, SplitAttention(cache, metadata)))
+        elif len(batch.segments) == 1:  # no padding is needed, and a single token needs no mask
+            attentions.append((rows, RaggedAttention(cache, [segments[batch.segments[0]]])))
         else:
             padded_attention = BatchedAttention(
-                cache, *coordinates, block.span, columns=columns[rows], width=block.width, among=block.among
+                cache, *coordinates, batch.span, columns=columns[rows], width=batch.width, read_slots=batch.among
             )
-            parts.append((rows, padded_attention))
-    return LaidOut(ids, positions, _Blockwise(parts), places, logit_indices, uploaded_tables[len(offsets_by_block) :])
+            attentions.append((rows, padded_attention))
+    uploaded_extras = uploaded_tables[len(offsets_by_batch) :]
+    return DeviceInputs(ids, positions, _AttentionByBatch(attentions), new_indices, logit_indices, uploaded_extras)

@@ -37,10 +37,11 @@ class BatchedAttention:
     Args:
         slots: the slot of each token, as int64 on the KV cache's device.
         positions: the position of each token, likewise.
-        span: a bound above every position.
-        columns: an int64 below `width` that tells the tokens of one slot apart, or None if each slot has one token.
-        among: the slots that are read, which include all of `slots`, or None for the whole KV cache. As a tensor, it
-            has the slot of every `width` tokens. These slots are then copied, which suits a few slots far apart.
+        span: the number of KV positions to read, which exceeds every position.
+        width: the number of queries that each slot is padded to.
+        columns: each token's index among its slot's `width` queries, or None if each slot has one token.
+        read_slots: the slots that the call covers, including all of `slots`, by default the whole KV cache. A range is
+            read in place. A tensor has the slot of each `width` tokens, and is gathered, which suits scattered slots.
     """
 
     def __init__(
@@ -52,56 +53,53 @@ class BatchedAttention:
         *,
         columns: Tensor | None = None,
         width: int = 1,
-        among: range | Tensor | None = None,
+        read_slots: range | Tensor | None = None,
     ) -> None:
-        among = range(cache.slots) if among is None else among
+        read_slots = range(cache.slots) if read_slots is None else read_slots
         device = positions.device
         self._cache = cache
         self._slots = slots
         self._positions = positions
         self._span = span
         rows = torch.arange(len(slots), device=device)
-        self._among: slice | Tensor
-        if isinstance(among, range):
-            self._among = slice(among.start, among.stop)
-            self._batch_indices = slots - among.start if among.start else slots
+        self._read_slots: slice | Tensor
+        if isinstance(read_slots, range):
+            self._read_slots = slice(read_slots.start, read_slots.stop)
+            self._batch_indices = slots - read_slots.start if read_slots.start else slots
         else:
-            self._among = among
+            self._read_slots = read_slots
             self._batch_indices = rows // width
         self._columns = torch.zeros_like(slots) if columns is None else columns
         # A padding query repeats token 0, because a query without any visible key would give NaN.
-        token_of_query = torch.zeros(len(among), width, dtype=torch.int64, device=device)
+        token_of_query = torch.zeros(len(read_slots), width, dtype=torch.int64, device=device)
         token_of_query[self._batch_indices, self._columns] = rows
-        self._sources = token_of_query[:, None, None]
+        self._token_of_query = token_of_query[:, None, None]
         self._heads = torch.arange(cache.heads, device=device)
         query_positions = positions[token_of_query]
         self._masks = {
-            kind: self._mask(query_positions.repeat(1, kind.group)[:, None, :, None], kind.window)
+            kind: self._build_mask(query_positions.repeat(1, kind.group)[:, None, :, None], kind.window)
             for kind in set(cache.kinds)
         }
 
-    def _mask(self, query_positions: Tensor, window: int) -> Tensor:
+    def _build_mask(self, query_positions: Tensor, window: int) -> Tensor:
         """Return the mask to add to the scores. It has their dtype, or every layer would convert it."""
         key_positions = torch.arange(-(-self._span // MASK_ALIGNMENT) * MASK_ALIGNMENT, device=query_positions.device)
-        is_masked = (
-            (key_positions > query_positions) | (key_positions <= query_positions - window)
-            if window
-            else key_positions > query_positions
-        )
-        return torch.zeros_like(is_masked, dtype=self._cache.dtype).masked_fill_(is_masked, -torch.inf)[
-            ..., : self._span
-        ]
+        is_masked = key_positions > query_positions
+        if window:
+            is_masked = is_masked | (key_positions <= query_positions - window)
+        aligned_mask = torch.zeros_like(is_masked, dtype=self._cache.dtype).masked_fill_(is_masked, -torch.inf)
+        return aligned_mask[..., : self._span]
 
     def __call__(self, layer: int, q: Tensor, new: tuple[Tensor, Tensor] | None, sinks: Tensor | None) -> Tensor:
         keys = self._cache.keys[layer]
         values = self._cache.values[layer]
         self._cache.store(layer, self._slots, self._positions, new)
         # [slots, kv_heads, group, width, head_dim]: the query heads of a KV head become rows, so no key is repeated.
-        queries = q[self._sources, self._heads.view(keys.shape[1], -1, 1)]
+        queries = q[self._token_of_query, self._heads.view(keys.shape[1], -1, 1)]
         out = attend_masked(
             queries.flatten(2, 3),
-            keys[self._among, :, : self._span],
-            values[self._among, :, : self._span],
+            keys[self._read_slots, :, : self._span],
+            values[self._read_slots, :, : self._span],
             self._masks[self._cache.kinds[layer]],
             sinks,
         )

@@ -10,10 +10,9 @@ GPU, segments attend together (`attention`).
 Rejected drafts need no rollback, except in recurrent layers (`recurrent_cache`). The next pass overwrites their KV
 entries before any query can see them, because a causal mask ends at the segment's last token.
 
-The same pass captures *taps*: the outputs of chosen layers, which a drafter reads. A tap has the zero-based index of
-the layer whose *output* it is, as in DSpark's checkpoints. `EMBEDDING_TAP` comes before all other taps, and
-`FINAL_NORM` after them. With several streams, a layer's tap is the mixed input of the next layer, or with `STREAM_MEAN`
-the streams' mean, and `FINAL_NORM` is all streams before they are mixed for the LM head.
+The same pass captures *taps*: the outputs of chosen layers, which a drafter reads. A tap's number is the zero-based
+index of the layer whose *output* it is, as in DSpark's checkpoints. `description.py` defines the special numbers.
+`EMBEDDING_TAP` comes first in the result and `FINAL_NORM` last. With hyper-connections, that is all streams, unmixed.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
@@ -93,7 +92,7 @@ class TargetModel:
         self.embed = weights["model.embed_tokens.weight"]
         model_weights = LayerWeights(weights, "model.", config.rms_eps)
         has_streams = config.hyper_connections is not None
-        self._norm = (
+        self._norm = (  # with hyper-connections, a last mixer replaces the final norm
             HyperConnectionMixer(config, "head_mixer", model_weights, injects=False)
             if has_streams
             else model_weights.norm("norm")
@@ -134,12 +133,12 @@ class TargetModel:
         """Run all segments in one pass.
 
         `logit_rows` are the indices of the tokens whose logits are wanted, in that order. None means all tokens.
-        Raises ValueError where a segment starts at a position from which its slot's recurrent state cannot go on.
+        Raises ValueError if a slot's recurrent state cannot be rolled back to the start of its segment.
         """
         finite = None
         recurrence = Recurrence(cache.recurrent, segments) if cache.recurrent else None
         if self._hyper_layers:
-            x, taps = self._run_streams(cache, segments, tap_layers, logit_rows, recurrence)
+            x, taps = self._run_hyper_connections(cache, segments, tap_layers, logit_rows, recurrence)
         elif self.device.type == "cpu":
             ids = torch.tensor([t for s in segments for t in s.tokens])
             positions = torch.tensor([s.start + i for s in segments for i in range(len(s.tokens))])
@@ -149,7 +148,7 @@ class TargetModel:
             if logit_rows is not None and list(logit_rows) != list(range(len(ids))):
                 x = x[torch.tensor(list(logit_rows), dtype=torch.int64)]
         else:
-            x, taps, finite = self._run_in_blocks(cache, segments, tap_layers, logit_rows, recurrence)
+            x, taps, finite = self._run_on_gpu(cache, segments, tap_layers, logit_rows, recurrence)
         logits, hidden = self.head(x)
         if recurrence:
             recurrence.finish()
@@ -163,9 +162,11 @@ class TargetModel:
         logits = self._lm_head(hidden)
         if scale != 1:
             logits *= scale
-        return logits.div_(cap).tanh_().mul_(cap) if cap else logits, hidden
+        if cap:
+            logits.div_(cap).tanh_().mul_(cap)
+        return logits, hidden
 
-    def _run_in_blocks(
+    def _run_on_gpu(
         self,
         cache: KVCache,
         segments: Sequence[Segment],
@@ -173,16 +174,19 @@ class TargetModel:
         logit_rows: Sequence[int] | None,
         recurrence: Recurrence | None,
     ) -> tuple[Tensor, Tensor | None, Tensor]:
-        """Run the tokens in the order of their attention blocks, and return the results in the caller's order."""
+        """Return the last hidden states, the taps, and whether all are finite. `lay_out`'s reordering is undone."""
         device_inputs = lay_out(cache, segments, logit_rows, self.staging, recurrence.tables if recurrence else ())
         if recurrence:
-            recurrence.place(device_inputs.more, device_inputs.places)
+            recurrence.place(device_inputs.extra_arrays, device_inputs.places)
         x, taps = self.run_layers(
             device_inputs.ids, device_inputs.positions, device_inputs.attention, tap_layers, recurrence
         )
-        return x[device_inputs.wanted], None if taps is None else taps[device_inputs.places], x.isfinite().all()
+        output_states = x[device_inputs.logit_indices]
+        if taps is not None:
+            taps = taps[device_inputs.places]
+        return output_states, taps, x.isfinite().all()
 
-    def _run_streams(
+    def _run_hyper_connections(
         self,
         cache: KVCache,
         segments: Sequence[Segment],
@@ -199,21 +203,21 @@ class TargetModel:
         if recurrence:
             recurrence.place(tables)
         inputs = PassInputs(cache, segments, self._rope.at(positions), recurrence, ngram_embeddings.to(self.dtype))
-        streams = self._embedded(ids).repeat(1, self.config.residual_width // self.config.hidden_size)
-        taps = [self._average(streams)] if STREAM_MEAN + EMBEDDING_TAP in tap_layers else []
+        streams = self._embed_tokens(ids).repeat(1, self.config.residual_width // self.config.hidden_size)
+        taps = [self._average_streams(streams)] if STREAM_MEAN + EMBEDDING_TAP in tap_layers else []
         for index, layer in enumerate(self._hyper_layers):
             streams, mixed_input = layer(streams, inputs)
             if index - 1 in tap_layers:
                 taps.append(mixed_input)
             if STREAM_MEAN + index in tap_layers:
-                taps.append(self._average(streams))
+                taps.append(self._average_streams(streams))
         if self.config.layers - 1 in tap_layers:
             taps.append(self._norm(streams))
         if FINAL_NORM in tap_layers:
             taps.append(streams)
         return streams[logit_indices], torch.cat([tap.to(torch.bfloat16) for tap in taps], dim=-1) if taps else None
 
-    def _average(self, streams: Tensor) -> Tensor:
+    def _average_streams(self, streams: Tensor) -> Tensor:
         return streams.reshape(len(streams), -1, self.config.hidden_size).mean(1, dtype=torch.float32)
 
     def _embed_ngrams(self, cache: KVCache, segments: Sequence[Segment]) -> np.ndarray:
@@ -235,7 +239,7 @@ class TargetModel:
         assert not self._hyper_layers, "the host plans a pass over sparse attention: call `TargetModel.forward`"
         angles = self._rope.at(positions)
         window_angles = self._window_rope.at(positions) if self._window_rope else angles
-        x = self._embedded(ids)
+        x = self._embed_tokens(ids)
         if self._embedding_scale != 1:
             x *= self._embedding_scale
         if self._embedding_norm is not None:
@@ -251,7 +255,7 @@ class TargetModel:
             taps.append(self._norm(x).to(torch.bfloat16))
         return x, torch.cat(taps, dim=-1) if taps else None
 
-    def _embedded(self, ids: Tensor) -> Tensor:
+    def _embed_tokens(self, ids: Tensor) -> Tensor:
         if self._share is None or (local_ids := self._share.embedded) is None:
             return self.embed[ids]
         clamped_ids = ids.clamp(local_ids.start, local_ids.stop - 1)

@@ -14,7 +14,7 @@ from dspark.models.config import DecoderConfig
 from dspark.models.engines.on_torch.activations import sigmoid
 from dspark.models.engines.on_torch.attention import Attention
 from dspark.models.engines.on_torch.delta_layer import DeltaLayer
-from dspark.models.engines.on_torch.feed_forward import Mlp, MoeLayer, activated, all_reduce
+from dspark.models.engines.on_torch.feed_forward import Mlp, MoeLayer, activate, all_reduce
 from dspark.models.engines.on_torch.layer_weights import LayerWeights, Norm
 from dspark.models.engines.on_torch.recurrence import Recurrence
 from dspark.models.engines.on_torch.rotation import rotate
@@ -28,7 +28,7 @@ class SelfAttention:
         self._index = index
         self._sizes = config.layer(index)
         self._heads = config.heads
-        self._rotates = index not in config.unrotated_layers
+        self._has_rope = index not in config.unrotated_layers
         self._computes_kv = self._sizes.kv_source_layer == index
         self._input_norm = weights.norm("input_layernorm")
         self._qkv = weights.linear("self_attn.qkv_proj")
@@ -50,14 +50,16 @@ class SelfAttention:
         if self._q_norm is not None:
             q = self._q_norm(qk[:, :heads])
             qk = torch.cat([q, self._k_norm(qk[:, heads:])], dim=1) if self._computes_kv else q
-        if self._rotates:
+        if self._has_rope:
             qk = rotate(qk, *angles)
         if sizes.query_scale != 1:
             qk[:, :heads] *= sizes.query_scale
         new_kv = None
         if self._computes_kv:
             v = qkv[:, -sizes.kv_heads :]  # without a value projection, this is the output of the key projection
-            new_kv = qk[:, heads:], v if self._v_norm is None else self._v_norm(v)
+            if self._v_norm is not None:
+                v = self._v_norm(v)
+            new_kv = qk[:, heads:], v
         attended = attention(self._index, qk[:, :heads], new_kv, self._sinks)
         return self._out(attended if self._gate is None else attended * sigmoid(self._gate(normed)))
 
@@ -72,7 +74,7 @@ class _PerLayerInput:
         self._gelu = config.gelu
 
     def __call__(self, x: Tensor, layer_input: Tensor) -> Tensor:
-        return self._norm(self._up(activated(self._gate(x), self._gelu) * layer_input))
+        return self._norm(self._up(activate(self._gate(x), self._gelu) * layer_input))
 
 
 class DecoderLayer:
@@ -84,14 +86,12 @@ class DecoderLayer:
         self._ranks = ranks
         self._residual_scale = config.residual_scale
         delta_net = config.delta_net if config.is_recurrent(index) else None
-        self._mixer = DeltaLayer(delta_net, index, weights) if delta_net else SelfAttention(config, index, weights)
+        self._attention = DeltaLayer(delta_net, index, weights) if delta_net else SelfAttention(config, index, weights)
         self._feed_forward = (Mlp if config.experts is None else MoeLayer)(config, weights, ranks)
-        self._output_norms = (
-            weights.norm("attention_output_norm", config.output_norm_eps),
-            weights.norm("mlp_output_norm", config.output_norm_eps),
-        )
+        self._attention_output_norm = weights.norm("attention_output_norm", config.output_norm_eps)
+        self._mlp_output_norm = weights.norm("mlp_output_norm", config.output_norm_eps)
         self._per_layer_input = _PerLayerInput(config, weights) if config.layer_input_size else None
-        self._scalar = weights.take("layer_scalar") if config.layer_scalars else None
+        self._output_scale = weights.take("layer_scalar") if config.layer_scalars else None
 
     def __call__(
         self,
@@ -102,16 +102,16 @@ class DecoderLayer:
         recurrence: Recurrence | None = None,
     ) -> Tensor:
         """Return the residual stream [tokens, d] after this layer. `layer_input` is its part of `LayerInputs`."""
-        if isinstance(self._mixer, DeltaLayer):
+        if isinstance(self._attention, DeltaLayer):
             assert recurrence is not None, "the host plans a pass over recurrent layers: call `TargetModel.forward`"
-            mixed = self._mixer(x, recurrence)
+            attended = self._attention(x, recurrence)
         else:
-            mixed = self._mixer(x, angles, attention)
-        x = self._add_residual(x, all_reduce(mixed, self._ranks), self._output_norms[0])
-        x = self._add_residual(x, self._feed_forward(x), self._output_norms[1])
+            attended = self._attention(x, angles, attention)
+        x = self._add_residual(x, all_reduce(attended, self._ranks), self._attention_output_norm)
+        x = self._add_residual(x, self._feed_forward(x), self._mlp_output_norm)
         if self._per_layer_input is not None and layer_input is not None:
             x = x + self._per_layer_input(x, layer_input)
-        return x if self._scalar is None else x * self._scalar
+        return x if self._output_scale is None else x * self._output_scale
 
     def _add_residual(self, x: Tensor, output: Tensor, norm: Callable[[Tensor], Tensor]) -> Tensor:
         # Avoid `add(alpha=)`, whose last bit on a CPU depends on an element's place in the batch.

@@ -1,4 +1,7 @@
-"""What a layer of a `DeltaNet` has in place of attention. Between its two products it computes in fp32."""
+"""A Gated DeltaNet layer on torch: linear attention with a recurrent state, which replaces a layer's self-attention.
+
+`config.DeltaNet` describes the computation. It runs in fp32 between the input and the output projection.
+"""
 
 import torch
 from torch import Tensor
@@ -9,45 +12,48 @@ from dspark.models.engines.on_torch.delta_rule import DeltaRuleRows
 from dspark.models.engines.on_torch.layer_weights import LayerWeights
 from dspark.models.engines.on_torch.recurrence import Recurrence
 
-_LENGTH_EPS = 1e-6
+_L2_NORM_EPS = 1e-6
 """The epsilon for normalising queries and keys, whatever the config says of the other norms."""
 
 
 class DeltaLayer:
-    def __init__(self, net: DeltaNet, index: int, weights: LayerWeights) -> None:
-        self._net = net
-        self._number = net.layers.index(index)
+    """The projections, convolution and output gate of the layer `index`. A `Recurrence` updates the states."""
+
+    def __init__(self, config: DeltaNet, index: int, weights: LayerWeights) -> None:
+        self._config = config
+        self._recurrent_layer_index = config.layers.index(index)
         self._input_norm = weights.norm("input_layernorm")
-        self._activation = sigmoid if net.sigmoid_gate else silu
+        self._activation = sigmoid if config.sigmoid_gate else silu
         self._norm = weights.norm("linear_attn.norm")
-        self._in = weights.linear("linear_attn.in_proj")
-        self._out = weights.linear("linear_attn.out_proj")
-        self._kernel = weights.take("linear_attn.conv1d").T.contiguous()
+        self._in_proj = weights.linear("linear_attn.in_proj")
+        self._out_proj = weights.linear("linear_attn.out_proj")
+        self._conv_weights = weights.take("linear_attn.conv1d").T.contiguous()
         self._decay = weights.take("linear_attn.decay")
         self._dt = weights.take("linear_attn.dt")
 
     def __call__(self, x: Tensor, recurrence: Recurrence) -> Tensor:
-        projected = self._in(self._input_norm(x)).float()
-        gates = self._net.value_heads * self._net.value_dim
-        found = recurrence(self._number, projected[:, :-gates], self._convolve)
-        gated = self._norm(found).flatten(1) * self._activation(projected[:, -gates:])
-        return self._out(gated.to(x.dtype))
+        projected = self._in_proj(self._input_norm(x)).float()
+        gate_width = self._config.value_heads * self._config.value_dim
+        head_outputs = recurrence(self._recurrent_layer_index, projected[:, :-gate_width], self._convolve)
+        gated = self._norm(head_outputs).flatten(1) * self._activation(projected[:, -gate_width:])
+        return self._out_proj(gated.to(x.dtype))
 
     def _convolve(self, inputs: Tensor) -> DeltaRuleRows:
-        net = self._net
-        count = inputs.shape[1] - len(self._kernel) + 1
-        channels, b, a = torch.split(inputs, [net.channels, net.value_heads, net.value_heads], -1)
-        mixed = channels[:, :count] * self._kernel[0]
-        for back in range(1, len(self._kernel)):
-            mixed += channels[:, back : back + count] * self._kernel[back]
-        mixed = silu(mixed)
-        keys = 2 * net.key_heads * net.key_dim
-        qk = torch.unflatten(mixed[..., :keys], 2, (2, net.key_heads, net.key_dim))
-        qk = qk / (qk * qk).sum(-1, keepdim=True).add_(_LENGTH_EPS).sqrt_()
-        if (group := net.value_heads // net.key_heads) > 1:
-            qk = torch.cat([qk] * group, 3) if net.tiled else torch.stack([qk] * group, 4).flatten(3, 4)
-        v = torch.unflatten(mixed[..., keys:], 2, (net.value_heads, net.value_dim))
-        decay = softplus(a[:, -count:] + self._dt) * self._decay
-        rate = sigmoid(b[:, -count:])
-        parts = qk[:, :, 0] * net.key_dim**-0.5, qk[:, :, 1], v, decay[..., None], rate[..., None]
+        """Turn projected inputs [sequences, convolution - 1 + tokens, width] into the inputs of the delta rule."""
+        config = self._config
+        token_count = inputs.shape[1] - len(self._conv_weights) + 1
+        channels, b, a = torch.split(inputs, [config.channels, config.value_heads, config.value_heads], -1)
+        convolved = channels[:, :token_count] * self._conv_weights[0]
+        for tap in range(1, len(self._conv_weights)):
+            convolved += channels[:, tap : tap + token_count] * self._conv_weights[tap]
+        convolved = silu(convolved)
+        qk_width = 2 * config.key_heads * config.key_dim
+        qk = torch.unflatten(convolved[..., :qk_width], 2, (2, config.key_heads, config.key_dim))
+        qk = qk / (qk * qk).sum(-1, keepdim=True).add_(_L2_NORM_EPS).sqrt_()
+        if (group := config.value_heads // config.key_heads) > 1:  # repeat q and k for each value head
+            qk = torch.cat([qk] * group, 3) if config.tiled else torch.stack([qk] * group, 4).flatten(3, 4)
+        v = torch.unflatten(convolved[..., qk_width:], 2, (config.value_heads, config.value_dim))
+        decay = softplus(a[:, -token_count:] + self._dt) * self._decay
+        rate = sigmoid(b[:, -token_count:])
+        parts = qk[:, :, 0] * config.key_dim**-0.5, qk[:, :, 1], v, decay[..., None], rate[..., None]
         return DeltaRuleRows(*(part.transpose(1, 2) for part in parts))

@@ -34,7 +34,7 @@ class DeltaRuleRows(NamedTuple):
 def stepwise(state: Tensor, rows: DeltaRuleRows) -> Tensor:
     """Return the outputs of one sequence, and update its state [1, heads, key_dim, value_dim] in place.
 
-    A token makes the same calls in any batch, and gets the same bits. The bits of torch's matmuls depend on how their
+    Each token runs separately, so the result is batch-invariant. The bits of torch's matmuls depend on how their
     inputs are aligned, so q and k are copied.
     """
     head_states = state[0]
@@ -48,22 +48,20 @@ def stepwise(state: Tensor, rows: DeltaRuleRows) -> Tensor:
     return torch.cat(outputs, 1)[None]
 
 
-def chunked(state: Tensor, rows: DeltaRuleRows, taken: Tensor | None = None) -> tuple[Tensor, Tensor]:
+def chunked(state: Tensor, rows: DeltaRuleRows, is_absorbed: Tensor | None = None) -> tuple[Tensor, Tensor]:
     """Return the outputs and the new states. Only the state update is sequential from chunk to chunk.
 
-    `taken` [sequences, 1, tokens, 1] is 1 for the tokens that the new states absorb. It is 0 for later tokens, which
-    must be among the last `CHUNK`.
+    `is_absorbed` [sequences, 1, tokens, 1] is 1 for the tokens that the new states absorb. It is 0 for later tokens,
+    which must be among the last `CHUNK`.
     """
     token_count = rows.q.shape[2]
     chunk_tokens = min(token_count, CHUNK)
 
     def in_chunks(part: Tensor) -> Tensor:
         """Reshape the tokens into chunks. The padding of zeros changes no state, and goes before the first token."""
-        return torch.unflatten(
-            F.pad(part, (0, 0, -token_count % chunk_tokens, 0)) if token_count % chunk_tokens else part,
-            2,
-            (-1, chunk_tokens),
-        )
+        if padding := -token_count % chunk_tokens:
+            part = F.pad(part, (0, 0, padding, 0))
+        return torch.unflatten(part, 2, (-1, chunk_tokens))
 
     q, k, v, decay, rate = map(in_chunks, rows)
     log_decay = decay.cumsum(3)
@@ -77,10 +75,10 @@ def chunked(state: Tensor, rows: DeltaRuleRows, taken: Tensor | None = None) -> 
     from_values, from_state = torch.split(solved, [v.shape[-1], k.shape[-1]], -1)
     scores = (q @ k.mT) * pair_decay
     q = q * decay_from_start
-    if taken is not None:
-        taken = in_chunks(taken)
-        log_decay = (decay * taken).cumsum(3)
-        k = k * taken
+    if is_absorbed is not None:
+        is_absorbed = in_chunks(is_absorbed)
+        log_decay = (decay * is_absorbed).cumsum(3)
+        k = k * is_absorbed
     state_decay = log_decay[:, :, :, -1:].exp()
     k = k * (log_decay[:, :, :, -1:] - log_decay).exp_()
     outputs = []
@@ -88,4 +86,6 @@ def chunked(state: Tensor, rows: DeltaRuleRows, taken: Tensor | None = None) -> 
         corrections = from_values[:, :, chunk] - from_state[:, :, chunk] @ state
         outputs.append(q[:, :, chunk] @ state + scores[:, :, chunk] @ corrections)
         state = state * state_decay[:, :, chunk] + k[:, :, chunk].mT @ corrections
-    return (outputs[0] if len(outputs) == 1 else torch.cat(outputs, 2)[:, :, -token_count:]), state
+    if len(outputs) == 1:
+        return outputs[0], state
+    return torch.cat(outputs, 2)[:, :, -token_count:], state

@@ -19,21 +19,20 @@ from dspark.models.segments import DeviceLogits, Logits, TopLogits
 class TorchLogits(DeviceLogits):
     """The `DeviceLogits` of the torch engine.
 
-    `best` is each row's argmax, and `peaks` its logit. `small` is the pinned buffer for top-k results, and `large` for
-    whole rows. The pass's pinned buffer cannot be used, because it holds the hidden states for the drafter until the
-    next pass.
+    `best` is each row's argmax, and `peaks` its logit. Top-k results and whole rows each have a pinned staging buffer.
+    The pass's own staging buffer cannot be used, because it holds the drafter's hidden states until the next pass.
     """
 
     def __init__(
-        self, logits: Tensor, peaks: Logits, best: list[int], small: DeviceStaging, large: DeviceStaging
+        self, logits: Tensor, peaks: Logits, best: list[int], top_k_staging: DeviceStaging, row_staging: DeviceStaging
     ) -> None:
         self._logits = logits
-        self._top_k_staging = small
-        self._row_staging = large
+        self._top_k_staging = top_k_staging
+        self._row_staging = row_staging
         self.vocab = logits.shape[1]
         self.peaks = peaks
         self.best = best
-        self._fetched_rows: dict[int, tuple[Logits, int]] = {}
+        self._fetched_rows: dict[int, tuple[Logits, int]] = {}  # each row's host array, and its index in that
 
     @torch.inference_mode()
     def ban(self, ids: np.ndarray, *, has_best: bool) -> None:
@@ -48,14 +47,15 @@ class TorchLogits(DeviceLogits):
         if missing_rows := [row for row in rows if row not in self._fetched_rows]:
             row_logits = self._logits[self._row_staging.upload(np.array(missing_rows))[0]].float()
             # The staging buffer holds the first rows that were asked for; later rows are rare, and get new memory.
-            arrays = row_logits.cpu().numpy() if self._fetched_rows else self._row_staging.download(row_logits)[0]
-            self._fetched_rows.update((row, (arrays, index)) for index, row in enumerate(missing_rows))
+            host_rows = row_logits.cpu().numpy() if self._fetched_rows else self._row_staging.download(row_logits)[0]
+            self._fetched_rows.update((row, (host_rows, index)) for index, row in enumerate(missing_rows))
         if not rows:
             return np.empty((0, self.vocab), np.float32)
         locations = [self._fetched_rows[row] for row in rows]
-        arrays, first_index = locations[0]
-        if all(array is arrays and index == first_index + i for i, (array, index) in enumerate(locations)):
-            return arrays[first_index : first_index + len(rows)]
+        host_rows, first_index = locations[0]
+        # Rows that are consecutive in one array need no copy.
+        if all(array is host_rows and index == first_index + i for i, (array, index) in enumerate(locations)):
+            return host_rows[first_index : first_index + len(rows)]
         return np.stack([array[index] for array, index in locations])
 
     @torch.inference_mode()

@@ -14,7 +14,7 @@ from dspark.models.description import ModelDescription
 from dspark.models.engines import arithmetic
 from dspark.models.engines.decoders import DecoderEngine
 from dspark.models.engines.engine import AUTO, ModelEngineOptions
-from dspark.models.engines.on_torch.fp4_experts import stays_coded
+from dspark.models.engines.on_torch.fp4_experts import stays_quantized
 from dspark.models.engines.on_torch.support import check_unrotated
 from dspark.models.engines.packed.arm_timing import DOTPROD
 from dspark.models.engines.packed.weights import best_instructions
@@ -34,10 +34,10 @@ class TorchEngine(DecoderEngine):
         super().__init__(source, options)
         check_unrotated(source)
         self.dtype = "fp32" if options.packed else options.dtype
-        self._number_bytes = 4 if self.dtype == "fp32" else 2
-        self.description = ModelDescription.of_decoder(source.config, self._number_bytes, compiled=False)
-        has_native_products = (options.device, self.dtype) == ("cpu", "fp32") and step_library.library() is not None
-        self.kernels = best_instructions() if has_native_products else "torch"
+        self._element_bytes = 4 if self.dtype == "fp32" else 2
+        self.description = ModelDescription.of_decoder(source.config, self._element_bytes, compiled=False)
+        uses_cpu_kernels = (options.device, self.dtype) == ("cpu", "fp32") and step_library.library() is not None
+        self.kernels = best_instructions() if uses_cpu_kernels else "torch"
         # Timing may choose dotprod over i8mm, and that must not change the keys of cached prefixes.
         if self.kernels == DOTPROD:
             self.kernels = step_library.usable_instructions()[-1]
@@ -61,10 +61,12 @@ class TorchEngine(DecoderEngine):
     def weight_bytes(self) -> float:
         shapes = target_shapes(self.source.config)
         fp4_bytes_by_name = {
-            name: stored_bytes(t.kind, t.shape) for name, t in self.source.stored() if stays_coded(name, t)
+            name: stored_bytes(tensor.kind, tensor.shape)
+            for name, tensor in self.source.stored()
+            if stays_quantized(name, tensor)
         }
         return sum(
-            fp4_bytes_by_name.get(name) or self._number_bytes * math.prod(shape) for name, shape in shapes.items()
+            fp4_bytes_by_name.get(name) or self._element_bytes * math.prod(shape) for name, shape in shapes.items()
         )
 
     def _load(self, positions: int | None, share: RankShare | None) -> Target:

@@ -18,7 +18,7 @@ from dspark.models.engines.packed.weights import AlignedBuffer, Panels
 from dspark.models.files.stored_tensor import from_floats
 from dspark.native import step_library
 
-_FEW_PRODUCTS = 1 << 16
+_MAX_SINGLE_THREAD_MULTIPLICATIONS = 1 << 16
 """The number of multiplications up to which one thread is faster than waking the others."""
 
 
@@ -31,7 +31,7 @@ _thread_state = _ThreadState()
 
 
 def works() -> bool:
-    """Whether this machine has the compiled library."""
+    """Return whether dspark's C kernels are installed."""
     return step_library.library() is not None
 
 
@@ -53,7 +53,7 @@ class PanelWeight:
         width = step_library.padded(self.out_features)
         y = x.new_empty((*x.shape[:-1], width))
         openmp = torch_threads()
-        if x.numel() * width <= _FEW_PRODUCTS:
+        if x.numel() * width <= _MAX_SINGLE_THREAD_MULTIPLICATIONS:
             openmp.threads = 1
         matmul_args = step_library.MatmulArgs(
             self._matrix, x.data_ptr(), None, y.data_ptr(), rows=rows, openmp=ctypes.pointer(openmp)

@@ -1,4 +1,4 @@
-"""Steps that run as CUDA graphs: one launch in place of hundreds."""
+"""Captures and replays CUDA graphs, so that a drafter's step takes one kernel launch instead of hundreds."""
 
 from collections.abc import Callable, Hashable, Iterator
 from contextlib import contextmanager
@@ -10,9 +10,10 @@ Mode = Literal["eager", "capture", "replay"]
 
 
 class StepGraphs:
-    """A step reads and writes only tensors that outlive it, and has a key for everything else that it depends on.
+    """A cache of CUDA graphs, with one graph for each key.
 
-    The graphs share their scratch memory, so they run one after the other.
+    A *step* is a function that launches GPU work. It may read and write only tensors that outlive its graph, and its
+    key must cover everything else that it depends on. The graphs share a memory pool, so they must not run at once.
     """
 
     def __init__(self, device: torch.device) -> None:
@@ -27,7 +28,7 @@ class StepGraphs:
         return len(self._graphs)
 
     def run(self, key: Hashable, step: Callable[[], None]) -> None:
-        """Replay the graph of this key, or run the step where there is none."""
+        """Replay this key's graph, or call `step` if it has none. In the mode "capture", capture a missing graph."""
         if self._mode == "capture" and key not in self._graphs:
             self._capture(key, step)
         if self._mode != "eager" and key in self._graphs:
@@ -37,7 +38,7 @@ class StepGraphs:
 
     @contextmanager
     def mode(self, mode: Mode) -> Iterator[None]:
-        """Run a step eagerly before it is captured: libraries set themselves up at their first call."""
+        """Set the mode within a block. Use "eager" before "capture", since libraries initialise on their first call."""
         self._mode = mode
         try:
             yield
@@ -49,9 +50,9 @@ class StepGraphs:
 
     def _capture(self, key: Hashable, step: Callable[[], None]) -> None:
         graph = torch.cuda.CUDAGraph()
-        # thread_local: what a transport's thread does with CUDA meanwhile must not spoil the capture.
+        # With "thread_local", CUDA calls of other threads, such as a network transport's, do not break the capture.
         capturing = torch.cuda.graph(graph, pool=self._pool, stream=self._stream, capture_error_mode="thread_local")
-        # Where the end of a capture raises, torch leaves the thread on the capture's stream.
+        # Restore the current stream, because torch stays on the capture's stream if ending a capture raises.
         with torch.cuda.device(self._device), torch.cuda.stream(torch.cuda.current_stream(self._device)), capturing:
             step()
         self._graphs[key] = graph

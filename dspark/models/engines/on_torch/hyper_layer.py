@@ -43,9 +43,9 @@ class HyperConnectionMixer:
 
     def __init__(self, config: DecoderConfig, name: str, weights: LayerWeights, *, injects: bool = True) -> None:
         assert config.hyper_connections is not None
-        self._streams = config.hyper_connections.streams
-        self._rank = config.hyper_connections.rank
-        self._norm = weights.stream_norm(f"{name}.norm", self._streams)
+        self._stream_count = config.hyper_connections.streams
+        self._low_rank = config.hyper_connections.rank
+        self._norm = weights.stream_norm(f"{name}.norm", self._stream_count)
         self._down = weights.linear(f"{name}.down_inject" if injects else f"{name}.down")
         self._up = weights.linear(f"{name}.up")
 
@@ -56,10 +56,11 @@ class HyperConnectionMixer:
     def read(self, streams: Tensor) -> tuple[Tensor, Tensor]:
         """Return the mixed input, and the write gates [tokens, streams] for `inject`."""
         normed = self._norm(streams)
-        down_output = self._down(normed.flatten(1)) / self._streams
-        read_gates = sigmoid(self._up(silu(down_output[:, : self._rank])))
+        down_output = self._down(normed.flatten(1)) / self._stream_count
+        read_gates = sigmoid(self._up(silu(down_output[:, : self._low_rank])))
         gated = read_gates.view_as(normed) * normed
-        return reduce(torch.add, gated.unbind(1)) / self._streams, 2 * sigmoid(down_output[:, self._rank :])
+        mixed_input = reduce(torch.add, gated.unbind(1)) / self._stream_count
+        return mixed_input, 2 * sigmoid(down_output[:, self._low_rank :])
 
 
 def inject(streams: Tensor, output: Tensor, write_gates: Tensor) -> Tensor:
@@ -83,7 +84,11 @@ class HyperLayer:
         self._ngrams = NgramLayer(config, weights) if has_ngrams else None
         self._attention_mixer = HyperConnectionMixer(config, "attention_mixer", weights)
         is_recurrent = config.is_recurrent(index)
-        self._attention = _Recurrent(config, index, weights) if is_recurrent else _Sparse(config, index, weights, rope)
+        self._attention = (
+            _DeltaNetAttention(config, index, weights)
+            if is_recurrent
+            else _BlockSparseAttention(config, index, weights, rope)
+        )
         self._mlp_mixer = HyperConnectionMixer(config, "mlp_mixer", weights)
         self._feed_forward = (Mlp if config.experts is None else MoeLayer)(config, weights, ranks)
 
@@ -98,7 +103,7 @@ class HyperLayer:
         return inject(streams, self._feed_forward(mlp_input), write_gates), attention_input
 
 
-class _Recurrent:
+class _DeltaNetAttention:
     def __init__(self, config: DecoderConfig, index: int, weights: LayerWeights) -> None:
         assert config.delta_net is not None
         self._layer = DeltaLayer(config.delta_net, index, weights)
@@ -108,7 +113,7 @@ class _Recurrent:
         return self._layer(x, inputs.recurrence)
 
 
-class _Sparse:
+class _BlockSparseAttention:
     def __init__(self, config: DecoderConfig, index: int, weights: LayerWeights, rope: RopeTable) -> None:
         assert config.indexer is not None
         self._indexer = BlockIndexer(config.indexer, index, weights, rope)

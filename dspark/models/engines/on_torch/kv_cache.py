@@ -34,7 +34,7 @@ class KVCache:
     """Keys and values of every slot, allocated once: for each layer [slots, kv_heads, length, head_dim].
 
     A layer that reuses the keys and values of another has that layer's memory, and a recurrent layer has none.
-    The keys of an indexer are stored, copied and saved by position too.
+    An indexer's keys are copied and saved together with the keys and values.
     """
 
     def __init__(
@@ -53,12 +53,12 @@ class KVCache:
             torch.zeros(2 * len(indices), slots, kv_heads, length + padding, head_dim, device=device, dtype=dtype)
             for (kv_heads, head_dim), indices in layers_by_shape.items()
         ]
-        pairs = (pair for entries in self._buffers for pair in torch.unflatten(entries, 0, (-1, 2)))
-        kv_by_layer = dict(zip(itertools.chain(*layers_by_shape.values()), pairs, strict=True))
+        kv_pairs = (pair for buffer in self._buffers for pair in torch.unflatten(buffer, 0, (-1, 2)))
+        kv_by_layer = dict(zip(itertools.chain(*layers_by_shape.values()), kv_pairs, strict=True))
         empty_kv = self._buffers[0][:2, :, :0]
-        self.keys, self.values = (
-            [kv_by_layer.get(layer.kv_source_layer, empty_kv)[part] for layer in layers] for part in range(2)
-        )
+        layer_kv = [kv_by_layer.get(layer.kv_source_layer, empty_kv) for layer in layers]
+        self.keys = [kv[0] for kv in layer_kv]
+        self.values = [kv[1] for kv in layer_kv]
         self._index_keys: dict[int, tuple[Tensor, Tensor]] = {}
         if indexer := config.indexer:
             # Each position holds an equal part of its block's key.
@@ -78,10 +78,7 @@ class KVCache:
         self.device = device
         self.dtype = dtype
         self.spoiled: set[int] = set()
-        """The slots that may hold NaN, which no mask hides.
-
-        Their next pass on a GPU first clears their stale entries.
-        """
+        """The slots that may hold NaN, which no mask hides. Their next GPU pass first clears their stale entries."""
         self.kinds = [
             AttentionLayerKind(layer.window, config.heads // (layer.kv_heads or config.kv_heads)) for layer in layers
         ]
@@ -104,20 +101,20 @@ class KVCache:
         saved.check_range(start, count, self.length)
         if self.recurrent:
             self.recurrent.forget(slot)
-        for entries in self._buffers:
-            entries[:, slot, :, start:count] = entries[:, source, :, start:count]
+        for buffer in self._buffers:
+            buffer[:, slot, :, start:count] = buffer[:, source, :, start:count]
         if source in self.spoiled:
             self.spoiled.add(slot)
 
     def saved_bytes(self, count: int) -> int:
-        return sum(entries[:, 0, :, :count].nbytes for entries in self._buffers)
+        return sum(buffer[:, 0, :, :count].nbytes for buffer in self._buffers)
 
     def save(self, slot: int, count: int, start: int = 0) -> Saved:
         """Copy the positions [start, count) of a slot to host memory."""
         saved.check_range(start, count, self.length)
         return [
             saved.encode_header(start, count, slot in self.spoiled),
-            host_copies.gathered(self._layer_views(slot, start, count)),
+            host_copies.copy_to_host(self._layer_views(slot, start, count)),
         ]
 
     def restore(self, copy: Saved, slot: int, count: int, start: int = 0) -> None:
@@ -126,20 +123,20 @@ class KVCache:
         saved.check_range(start, count, self.length)
         saved.check_saved_range(saved_start, saved_end, start, count)
         destinations = self._layer_views(slot, start, count)
-        parts = host_copies.shaped(
-            copy[1], [(len(entries), saved_end - start, entries.shape[2]) for entries in destinations], self.dtype
+        parts = host_copies.view_as_tensors(
+            copy[1], [(len(buffer), saved_end - start, buffer.shape[2]) for buffer in destinations], self.dtype
         )
         if self.recurrent:
             self.recurrent.forget(slot)
-        for entries, part in zip(destinations, parts, strict=True):
-            entries.copy_(part[:, : count - start])
+        for buffer, part in zip(destinations, parts, strict=True):
+            buffer.copy_(part[:, : count - start])
         if spoiled:
             self.spoiled.add(slot)
 
     def _layer_views(self, slot: int, start: int, count: int) -> list[Tensor]:
         """Return views layer by layer, since a GPU needs VRAM for a contiguous copy of what it transfers at once."""
-        return [entries[index, slot, :, start:count] for entries in self._buffers for index in range(len(entries))]
+        return [buffer[index, slot, :, start:count] for buffer in self._buffers for index in range(len(buffer))]
 
     def clear(self, slots: int | slice, positions: slice) -> None:
-        for entries in self._buffers:
-            entries[:, slots, :, positions].zero_()
+        for buffer in self._buffers:
+            buffer[:, slots, :, positions].zero_()

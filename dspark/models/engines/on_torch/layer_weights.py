@@ -38,39 +38,39 @@ class StreamNorm:
 
 
 class LayerWeights:
-    """The tensors in `placed` whose names begin with `prefix`.
+    """The tensors in `tensors` whose names begin with `prefix`.
 
-    Each tensor is removed from `placed` when it is used, so that it is freed at once if a linear layer repacks it.
-    `placed` comes from `joined_weights`, which has checked it against the config.
+    Each tensor is removed from `tensors` when it is used, so that it is freed at once if a linear layer repacks it.
+    `tensors` comes from `joined_weights`, which has checked it against the config.
     """
 
-    def __init__(self, placed: dict[str, Tensor], prefix: str, eps: float) -> None:
-        self._placed = placed
+    def __init__(self, tensors: dict[str, Tensor], prefix: str, eps: float) -> None:
+        self._tensors = tensors
         self._prefix = prefix
         self._eps = eps
-        self.device = placed[EMBEDDING].device
-        self.dtype = placed[EMBEDDING].dtype
+        self.device = tensors[EMBEDDING].device
+        self.dtype = tensors[EMBEDDING].dtype
 
     def take(self, name: str) -> Tensor:
-        return self._placed.pop(f"{self._prefix}{name}.weight")
+        return self._tensors.pop(f"{self._prefix}{name}.weight")
 
     def norm(self, name: str, eps: float | None = None) -> Callable[[Tensor], Tensor]:
         """Return a norm, or the identity if the family does not have it. `eps` replaces the model's usual epsilon."""
-        weight = self._optional(f"{name}.weight")
+        weight = self._take_optional(f"{name}.weight")
         return (lambda x: x) if weight is None else Norm(weight, eps or self._eps)
 
     def stream_norm(self, name: str, streams: int) -> StreamNorm:
         return StreamNorm(self.take(name).view(streams, -1), self._eps)
 
     def linear(self, name: str) -> Linear:
-        return Linear(self.take(name), self._optional(f"{name}.bias"))
+        return Linear(self.take(name), self._take_optional(f"{name}.bias"))
 
     def stack(self, name: str, count: int) -> StackedExpertMatrix:
         """Return one matrix of each of `count` experts, with their scales and biases."""
-        scales, bias = (self._optional(f"{name}.{part}") for part in ("scales", "bias"))
+        scales, bias = (self._take_optional(f"{name}.{part}") for part in ("scales", "bias"))
         scales_and_bias = (None if rows is None else rows.view(count, -1, *rows.shape[1:]) for rows in (scales, bias))
         matrices = self.take(name)
         return StackedExpertMatrix(matrices.reshape(count, -1, matrices.shape[1]), *scales_and_bias)
 
-    def _optional(self, name: str) -> Tensor | None:
-        return self._placed.pop(self._prefix + name, None)
+    def _take_optional(self, name: str) -> Tensor | None:
+        return self._tensors.pop(self._prefix + name, None)

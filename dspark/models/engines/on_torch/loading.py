@@ -13,7 +13,7 @@ from torch import Tensor
 
 from dspark.models.config import ModelConfigError
 from dspark.models.engines.on_torch.decoder import TargetModel
-from dspark.models.engines.on_torch.fp4_experts import stays_coded
+from dspark.models.engines.on_torch.fp4_experts import stays_quantized
 from dspark.models.engines.on_torch.placing import prepare_device
 from dspark.models.engines.on_torch.support import check_unrotated
 from dspark.models.engines.shares import RankShare
@@ -23,7 +23,7 @@ from dspark.models.files.target_source import TargetSource
 from dspark.models.shapes import EMBED, HEAD, check_target
 
 DTYPES = {"fp32": torch.float32, "bf16": torch.bfloat16, "packed": torch.float32, "packed16": torch.float32}
-"""The dtype in which torch computes for each `--dtype`. It cannot keep weights packed, and uses fp32 instead."""
+"""The dtype in which torch computes for each `--dtype`. It cannot keep weights quantised, so "packed" gets fp32."""
 EMBED_TENSOR = "model.embed_tokens.weight"
 
 
@@ -54,7 +54,7 @@ def read_weights(
         check_target(source.config, dict(source.stored()))  # before rows are reordered or cut
     for name, unsharded in source.stored(only):
         stored = share.stored(name, unsharded) if share else unsharded
-        if keep_codes and stays_coded(name, stored):
+        if keep_codes and stays_quantized(name, stored):
             # An MXFP4 block of 32 weights has 17 bytes.
             yield name, torch.from_numpy(stored.data.copy()).view(stored.shape[0], -1, 17)
             continue
@@ -72,19 +72,19 @@ def load_tensors(
     prepare_device(device)
     tied = share is None and {EMBED, HEAD} <= stored.keys() and _are_equal_tensors(stored[EMBED], stored[HEAD])
     weights = {}
-    for name in (name for name in stored if not (tied and name == HEAD)):
+    for name in stored:
+        if tied and name == HEAD:
+            continue
         tensor = share.tensor(name, as_tensor(stored[name])) if share else as_tensor(stored[name])
         weights[name] = tensor.to(device=device, dtype=dtype)
     return weights | {HEAD: weights[EMBED]} if tied else weights
 
 
 def _are_equal_tensors(first: StoredTensor, second: StoredTensor) -> bool:
-    has_same_format = (first.kind, first.data.shape) == (
-        second.kind,
-        second.data.shape,
-    ) and first.factors is second.factors
+    if first.kind != second.kind or first.data.shape != second.data.shape or first.factors is not second.factors:
+        return False
     # Compare row by row, since different matrices usually differ in the first row.
-    return has_same_format and all(map(np.array_equal, first.data, second.data, strict=True))
+    return all(map(np.array_equal, first.data, second.data, strict=True))
 
 
 def load_target(

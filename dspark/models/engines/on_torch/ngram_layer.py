@@ -1,4 +1,7 @@
-"""Turns n-gram embeddings into an update of the residual streams, on torch. `config.NgramConfig` has the formulas."""
+"""Qwen4's n-gram layer on torch, which gates the embeddings of a token's n-grams into the residual streams.
+
+`config.NgramConfig` has the formulas. A *segment* is one request's new tokens, and a *slot* is its part of the cache.
+"""
 
 from collections.abc import Sequence
 
@@ -15,7 +18,7 @@ _MIN_SCORE = 1e-6
 
 
 class NgramLayer:
-    """The weights that follow the table. After its two products it computes in fp32."""
+    """Everything after the lookup of the embeddings. It computes in fp32, except for the key and value projections."""
 
     def __init__(self, config: DecoderConfig, weights: LayerWeights) -> None:
         assert config.ngrams is not None
@@ -27,7 +30,7 @@ class NgramLayer:
         self._key_norm = weights.stream_norm("ngrams.key_norm", streams)
         self._query_norm = weights.stream_norm("ngrams.query_norm", streams)
         self._conv_norm = weights.stream_norm("ngrams.conv_norm", streams)
-        self._kernel = weights.take("ngrams.conv1d").T.contiguous()
+        self._conv_weights = weights.take("ngrams.conv1d").T.contiguous()
 
     def __call__(self, streams: Tensor, embeddings: Tensor, cache: KVCache, segments: Sequence[Segment]) -> Tensor:
         """Return what is added to the streams."""
@@ -43,16 +46,16 @@ class NgramLayer:
         ]
         return (update + silu(torch.cat(convolved))).to(streams.dtype)
 
-    def _convolve(self, new: Tensor, ring: Tensor, start: int) -> Tensor:
-        """Convolve one segment's inputs after the earlier ones in its slot's `ring`, and store them there."""
+    def _convolve(self, new_inputs: Tensor, ring: Tensor, start: int) -> Tensor:
+        """Convolve a segment's inputs. Its slot's `ring` buffer supplies the earlier inputs, and receives the new."""
         if not start:
-            ring.zero_()  # which also stands for the positions before the text
-        end = start + len(new)
-        earlier = torch.arange(start - self._ngrams.history, start, device=new.device)
-        inputs = torch.cat([ring[earlier % len(ring)], new])
-        kept = torch.arange(max(start, end - len(ring)), end, device=new.device)
-        ring[kept % len(ring)] = new[-len(ring) :]
-        total = inputs[: len(new)] * self._kernel[0]
-        for tap in range(1, len(self._kernel)):
-            total += inputs[tap * self._ngrams.size :][: len(new)] * self._kernel[tap]
+            ring.zero_()  # the positions before the text count as zeros
+        end = start + len(new_inputs)
+        earlier_positions = torch.arange(start - self._ngrams.history, start, device=new_inputs.device)
+        inputs = torch.cat([ring[earlier_positions % len(ring)], new_inputs])
+        kept_positions = torch.arange(max(start, end - len(ring)), end, device=new_inputs.device)
+        ring[kept_positions % len(ring)] = new_inputs[-len(ring) :]
+        total = inputs[: len(new_inputs)] * self._conv_weights[0]
+        for tap in range(1, len(self._conv_weights)):
+            total += inputs[tap * self._ngrams.size :][: len(new_inputs)] * self._conv_weights[tap]
         return total

@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 
 from dspark.models.config import DecoderConfig
-from dspark.models.engines.on_torch.fp4_experts import codes_and_scales
+from dspark.models.engines.on_torch.fp4_experts import split_codes_and_scales
 from dspark.models.shapes import check_target, target_shapes
 
 _FUSED_MODULES = {
@@ -41,10 +41,8 @@ def joined_weights(
 ) -> dict[str, Tensor]:
     """Place a target's weights, and join the matrices that read the same input, such as q, k and v into `qkv_proj`.
 
-    A tensor of bytes [rows, blocks, 17] is MXFP4, and becomes codes and `.scales` for `StackedExpertMatrix`.
-
-    Parts are copied into the joined tensor as they come, so the device never holds more than the weights.
-    Raises ModelConfigError as `check_target` does.
+    A uint8 tensor [rows, blocks, 17] is MXFP4, with 32 weights in a block. It is split into its codes and a `.scales`
+    tensor. Raises ModelConfigError as `check_target` does.
     """
     prepare_device(device)
     shapes = target_shapes(config)
@@ -52,27 +50,23 @@ def joined_weights(
     meta_tensors = {}
     for name, tensor in tensors:
         is_mxfp4 = tensor.dtype is torch.uint8
-        meta_tensors[name] = torch.empty(
-            (len(tensor), 32 * tensor.shape[1]) if is_mxfp4 else tensor.shape, device="meta"
-        )
+        weight_shape = (len(tensor), 32 * tensor.shape[1]) if is_mxfp4 else tensor.shape
+        meta_tensors[name] = torch.empty(weight_shape, device="meta")
         if shapes.get(name) != meta_tensors[name].shape:  # a redundant tensor, or one that `check_target` refuses below
             continue
         if is_mxfp4:
-            parts = (torch.from_numpy(part).to(device) for part in codes_and_scales(tensor.numpy()))
+            parts = (torch.from_numpy(part).to(device) for part in split_codes_and_scales(tensor.numpy()))
             placed[name], placed[name.replace(".weight", ".scales")] = parts
             continue
-        module = ".".join(name.split(".")[-3:-1])
-        fused_module = next(
-            (fused_module for fused_module, part_modules in _FUSED_MODULES.items() if module in part_modules), None
-        )
+        module = ".".join(name.split(".")[-3:-1])  # such as "self_attn.q_proj"
+        fused_module = next((fused for fused, members in _FUSED_MODULES.items() if module in members), None)
         if fused_module is None:
             placed[name] = tensor.to(device=device, dtype=torch.float32 if module in _FP32_MODULES else dtype)
             continue
         part_row_counts = [shapes.get(name.replace(module, part), (0,))[0] for part in _FUSED_MODULES[fused_module]]
         if (fused_name := name.replace(module, fused_module)) not in placed:
             placed[fused_name] = torch.empty(sum(part_row_counts), *tensor.shape[1:], device=device, dtype=dtype)
-        torch.split(placed[fused_name], part_row_counts)[_FUSED_MODULES[fused_module].index(module)].copy_(
-            tensor.detach()
-        )
+        part_index = _FUSED_MODULES[fused_module].index(module)
+        torch.split(placed[fused_name], part_row_counts)[part_index].copy_(tensor.detach())
     check_target(config, meta_tensors)
     return placed

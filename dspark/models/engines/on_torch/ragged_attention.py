@@ -27,19 +27,19 @@ class RaggedAttention:
     def __init__(self, cache: KVCache, segments: Sequence[Segment]) -> None:
         self._cache = cache
         self._segments = segments
-        self._masks = {kind: [self._mask(segment, *kind) for segment in segments] for kind in set(cache.kinds)}
+        self._masks = {kind: [self._build_mask(segment, *kind) for segment in segments] for kind in set(cache.kinds)}
 
-    def _mask(self, segment: Segment, window: int, group: int) -> Tensor | None:
+    def _build_mask(self, segment: Segment, window: int, group: int) -> Tensor | None:
         """Return the mask that `attend_together` adds to the scores, or None if the tokens attend one by one."""
-        n = len(segment.tokens)
+        token_count = len(segment.tokens)
         cache = self._cache
-        exceeds_window = 0 < window < segment.start + n
-        if _needs_bit_exact_drafts(cache, segment) or (n == 1 and not exceeds_window):
+        exceeds_window = 0 < window < segment.start + token_count
+        if _needs_bit_exact_drafts(cache, segment) or (token_count == 1 and not exceeds_window):
             return None
-        end = segment.start + n
+        end = segment.start + token_count
         device = cache.device
         padding = 0 if device.type == "cpu" else -end % MASK_ALIGNMENT
-        mask = torch.ones(n, end + padding, dtype=torch.bool, device=device).tril(segment.start)
+        mask = torch.ones(token_count, end + padding, dtype=torch.bool, device=device).tril(segment.start)
         mask = mask.triu(segment.start - window + 1) if exceeds_window else mask
         additive_mask = torch.zeros_like(mask, dtype=cache.dtype).masked_fill_(~mask, -torch.inf)
         return additive_mask.repeat(group, 1)[:, :end]
@@ -51,10 +51,10 @@ class RaggedAttention:
         # The query heads of a KV head become rows of one matmul, so that GQA repeats no keys.
         q = torch.unflatten(q, 1, (-1, kind.group))
         for segment, mask in zip(self._segments, self._masks[kind], strict=True):
-            n = len(segment.tokens)
+            token_count = len(segment.tokens)
             slot = slice(segment.slot, segment.slot + 1)
-            rows = slice(row, row + n)
-            end = segment.start + n
+            rows = slice(row, row + token_count)
+            end = segment.start + token_count
             keys = self._cache.keys[layer][slot, :, :end]
             values = self._cache.values[layer][slot, :, :end]
             if new is not None:
@@ -63,7 +63,7 @@ class RaggedAttention:
                 outputs += _attend_one_by_one(q[rows], keys, values, kind.window, sinks)
             else:
                 outputs.append(attend_together(q[rows], keys, values, mask, sinks))
-            row += n
+            row += token_count
         return (outputs[0] if len(outputs) == 1 else torch.cat(outputs)).flatten(1)
 
 
@@ -86,11 +86,9 @@ def _attend_one_by_one(q: Tensor, keys: Tensor, values: Tensor, window: int, sin
     """
     outputs = []
     for end, query in enumerate(torch.split(q, 1), keys.shape[2] - len(q) + 1):
-        visible_positions = min(window or end, end)
-        visible_kv = (
-            keys.narrow(2, end - visible_positions, visible_positions),
-            values.narrow(2, end - visible_positions, visible_positions),
-        )
+        visible_count = min(window or end, end)
+        start = end - visible_count
+        visible_kv = keys.narrow(2, start, visible_count), values.narrow(2, start, visible_count)
         outputs.append(attend_masked(query.clone() if query.device.type == "cpu" else query, *visible_kv, None, sinks))
     return outputs
 

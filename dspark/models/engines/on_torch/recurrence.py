@@ -25,61 +25,60 @@ Convolve = Callable[[Tensor], DeltaRuleRows]
 """A layer's convolution, whose input is [sequences, convolution - 1 + tokens, width]."""
 
 
-class _Group:
+class _PaddedBatch:
     """Stretches that are computed as one padded batch.
 
-    Each stretch is a *line* of that batch: the convolution's earlier inputs, and then `_width` tokens. `tables` are the
-    index arrays, still on the host, that say where each line's tokens come from and go to.
+    Each stretch gets one row of that batch: the convolution's earlier inputs, and then `_width` tokens. `tables` are
+    index arrays, still on the host, that gather the batch's inputs and scatter its outputs.
     """
 
     def __init__(self, cache: RecurrentCache, stretches: Sequence[RecurrentSegmentWork]) -> None:
         self._cache = cache
         self._stretches = stretches
         self._history_tokens = cache.net.convolution - 1
-        self._width = max(stretch.end - stretch.first for stretch in stretches)
-        lines = [self._line(number, stretch) for number, stretch in enumerate(stretches)]
-        self.tables = [np.concatenate(parts, axis=1) for parts in zip(*lines, strict=True)]
+        self._width = max(stretch.end - stretch.state_position for stretch in stretches)
+        tables_by_stretch = [
+            self._build_index_tables(stretch_index, stretch) for stretch_index, stretch in enumerate(stretches)
+        ]
+        self.tables = [np.concatenate(parts, axis=1) for parts in zip(*tables_by_stretch, strict=True)]
 
-    def _line(self, number: int, stretch: RecurrentSegmentWork) -> list[np.ndarray]:
+    def _build_index_tables(self, stretch_index: int, stretch: RecurrentSegmentWork) -> list[np.ndarray]:
         """Return one stretch's part of the four `tables`.
 
-        1. The indices of the old inputs to read from the ring buffer.
-        2. The indices of the pass's new tokens, and of their outputs.
-        3. The indices of the inputs to write to the ring buffer.
-        4. The slot, the first position, and the number of tokens that the state absorbs.
+        1. For each old input to read: its index in the batch, and in the ring buffer.
+        2. For each new token: its index in the batch's inputs, in the pass, and in the batch's outputs.
+        3. For each input to keep: its index in the batch, and in the ring buffer.
+        4. The slot, the state's position, and the number of tokens that the state absorbs.
         """
-        ring = self._cache.ring
+        ring_rows = self._cache.ring_rows
         history_tokens = self._history_tokens
         rollback_floor = stretch.rollback_floor
         end = stretch.end
-        input_offset = number * (history_tokens + self._width) + history_tokens - stretch.first
-        old_positions = np.arange(max(stretch.first - history_tokens, 0), stretch.start)
+        input_offset = stretch_index * (history_tokens + self._width) + history_tokens - stretch.state_position
+        old_positions = np.arange(max(stretch.state_position - history_tokens, 0), stretch.start)
         new_positions = np.arange(stretch.start, end)
         stored_positions = np.arange(max(rollback_floor - history_tokens, stretch.start), end)
         return [
-            np.stack([old_positions + input_offset, stretch.slot * ring + old_positions % ring]),
+            np.stack([old_positions + input_offset, stretch.slot * ring_rows + old_positions % ring_rows]),
             np.stack(
                 [
                     new_positions + input_offset,
                     new_positions - stretch.start + stretch.row,
-                    new_positions - stretch.first + number * self._width,
+                    new_positions - stretch.state_position + stretch_index * self._width,
                 ]
             ),
-            np.stack([stored_positions + input_offset, stretch.slot * ring + stored_positions % ring]),
-            np.array([[stretch.slot], [stretch.first], [rollback_floor - stretch.first]]),
+            np.stack([stored_positions + input_offset, stretch.slot * ring_rows + stored_positions % ring_rows]),
+            np.array([[stretch.slot], [stretch.state_position], [rollback_floor - stretch.state_position]]),
         ]
 
-    def place(self, tables: Sequence[Tensor], places: Tensor | None) -> None:
-        """Take the uploaded `tables`, which `_line` describes. `places` is as in `Recurrence.place`."""
-        (
-            self._ring_reads,
-            (self._new_input_indices, rows, self._outputs),
-            self._kept,
-            (self._slots, first_positions, absorbed_counts),
-        ) = tables
-        self._rows = rows if places is None else places[rows]
-        self._fresh = (first_positions == 0).view(-1, 1, 1, 1)
-        self._taken = (
+    def place(self, tables: Sequence[Tensor], new_indices: Tensor | None) -> None:
+        """Take the uploaded `tables`, which `_build_index_tables` describes, as `Recurrence.place` does."""
+        self._ring_reads, new_token_table, self._ring_writes, stretch_table = tables
+        self._new_input_indices, rows, self._output_indices = new_token_table
+        self._slots, state_positions, absorbed_counts = stretch_table
+        self._rows = rows if new_indices is None else new_indices[rows]
+        self._starts_from_zero = (state_positions == 0).view(-1, 1, 1, 1)
+        self._is_absorbed = (
             torch.arange(self._width, device=rows.device)[:, None] < absorbed_counts.view(-1, 1, 1, 1)
         ).float()
 
@@ -89,28 +88,30 @@ class _Group:
         inputs = new_inputs.new_zeros(len(self._stretches) * (self._history_tokens + self._width), new_inputs.shape[1])
         inputs[self._ring_reads[0]] = stored_inputs[self._ring_reads[1]]
         inputs[self._new_input_indices] = new_inputs[self._rows]
-        stored_inputs[self._kept[1]] = inputs[self._kept[0]]
+        stored_inputs[self._ring_writes[1]] = inputs[self._ring_writes[0]]
         rows = convolve(inputs.view(len(self._stretches), -1, new_inputs.shape[1]))
         if new_inputs.device.type == "cpu":
-            group_outputs = _in_pieces(states, rows, *self._stretches)
+            batch_outputs = _run_on_cpu(states, rows, *self._stretches)
         else:
-            group_outputs, states[self._slots] = chunked(
-                states[self._slots].masked_fill_(self._fresh, 0), rows, self._taken
+            batch_outputs, states[self._slots] = chunked(
+                states[self._slots].masked_fill_(self._starts_from_zero, 0), rows, self._is_absorbed
             )
-        outputs[self._rows] = group_outputs.transpose(1, 2).flatten(0, 1)[self._outputs]
+        outputs[self._rows] = batch_outputs.transpose(1, 2).flatten(0, 1)[self._output_indices]
 
 
-def _in_pieces(states: Tensor, rows: DeltaRuleRows, stretch: RecurrentSegmentWork) -> Tensor:
+def _run_on_cpu(states: Tensor, rows: DeltaRuleRows, stretch: RecurrentSegmentWork) -> Tensor:
     """Run one stretch on a CPU. Which tokens go in chunks depends only on the segment, not on the state's lag."""
     end = stretch.end
     state = states[stretch.slot : stretch.slot + 1]
     outputs = []
-    chunked_range = stretch.start, end - MAX_REPLAY_TOKENS if end - stretch.start > STEPWISE_ROWS else stretch.start
-    if not stretch.first:
+    chunked_end = end - MAX_REPLAY_TOKENS if end - stretch.start > STEPWISE_ROWS else stretch.start
+    chunked_range = stretch.start, chunked_end
+    if not stretch.state_position:
         state.zero_()
-    for begin, stop in pairwise(sorted({stretch.first, *chunked_range, stretch.rollback_floor, end})):
-        piece = rows.cut(begin - stretch.first, stop - stretch.first)
-        state = state.clone() if begin == stretch.rollback_floor else state
+    for begin, stop in pairwise(sorted({stretch.state_position, *chunked_range, stretch.rollback_floor, end})):
+        piece = rows.cut(begin - stretch.state_position, stop - stretch.state_position)
+        if begin == stretch.rollback_floor:  # the stored state must stay there
+            state = state.clone()
         if (begin, stop) == chunked_range:
             piece_outputs, state[:] = chunked(state, piece)
         else:
@@ -131,24 +132,26 @@ class Recurrence:
         self._segments = segments
         self._stretches = cache.begin(segments)
         max_batched_tokens = CHUNK if cache.states.device.type != "cpu" else 0
-        short_stretches = [stretch for stretch in self._stretches if stretch.end - stretch.first <= max_batched_tokens]
-        single_stretch_groups = [
-            [stretch] for stretch in self._stretches if stretch.end - stretch.first > max_batched_tokens
+        short_stretches = [
+            stretch for stretch in self._stretches if stretch.end - stretch.state_position <= max_batched_tokens
         ]
-        self._groups = [_Group(cache, group) for group in (short_stretches, *single_stretch_groups) if group]
-        self.tables = [table for group in self._groups for table in group.tables]
+        single_stretch_batches = [
+            [stretch] for stretch in self._stretches if stretch.end - stretch.state_position > max_batched_tokens
+        ]
+        self._batches = [_PaddedBatch(cache, batch) for batch in (short_stretches, *single_stretch_batches) if batch]
+        self.tables = [table for batch in self._batches for table in batch.tables]
 
-    def place(self, tables: Sequence[Tensor], places: Tensor | None = None) -> None:
-        """Take the uploaded tables. `places` holds the new index of each token if the pass has reordered them."""
+    def place(self, tables: Sequence[Tensor], new_indices: Tensor | None = None) -> None:
+        """Take the uploaded tables. `new_indices` holds the new index of each token if the pass has reordered them."""
         remaining_tables = iter(tables)
-        for group in self._groups:
-            group.place([next(remaining_tables) for _ in group.tables], places)
+        for batch in self._batches:
+            batch.place([next(remaining_tables) for _ in batch.tables], new_indices)
 
     def __call__(self, layer: int, inputs: Tensor, convolve: Convolve) -> Tensor:
         """Map `inputs` [tokens, width] to [tokens, value_heads, value_dim]. `layer` counts only recurrent layers."""
         outputs = inputs.new_empty(len(inputs), self._cache.net.value_heads, self._cache.net.value_dim)
-        for group in self._groups:
-            group.run(layer, inputs, convolve, outputs)
+        for batch in self._batches:
+            batch.run(layer, inputs, convolve, outputs)
         return outputs
 
     def finish(self) -> None:

@@ -24,13 +24,13 @@ from dspark.models.segments import Segment
 
 
 class RecurrentSegmentWork(NamedTuple):
-    """The work of one segment: replay the positions [first, start), and continue to `end`.
+    """The work of one segment: replay the positions [state_position, start), and then run its tokens up to `end`.
 
-    The slot keeps the state at `rollback_floor`. `row` is the index of the segment's first token in the pass.
+    The new state is stored at `rollback_floor`. `row` is the index of the segment's first token in the pass.
     """
 
     slot: int
-    first: int
+    state_position: int
     start: int
     rollback_floor: int
     end: int
@@ -40,9 +40,9 @@ class RecurrentSegmentWork(NamedTuple):
 class RecurrentCache:
     """The recurrent state and the ring buffer of every layer and slot, in fp32.
 
-    `states` is [layers, slots, value_heads, key_dim, value_dim], and `inputs` is [layers, slots * ring, width].
-    The inputs of a position lie in row `position % ring` of its slot: the convolution's channels, and then each value
-    head's b (for the update's strength) and a (for the decay).
+    `states` is [layers, slots, value_heads, key_dim, value_dim], and `inputs` is [layers, slots * ring_rows, width].
+    The inputs of a position are in row `position % ring_rows` of its slot: the convolution's channels, and then each
+    value head's b (for the update's strength) and a (for the decay).
 
     A model with n-gram embeddings, such as Qwen4, also keeps each slot's last tokens in `ngram_context`, and the
     inputs of the n-gram convolution in `ngram_inputs` [slots, ring_rows, width].
@@ -51,10 +51,10 @@ class RecurrentCache:
     def __init__(self, config: DecoderConfig, slots: int, device: torch.device) -> None:
         assert config.delta_net is not None
         self.net = net = config.delta_net
-        self.ring = MAX_REPLAY_TOKENS + net.convolution - 1
+        self.ring_rows = MAX_REPLAY_TOKENS + net.convolution - 1
         layers = len(net.layers)
         self.states = torch.zeros(layers, slots, net.value_heads, net.key_dim, net.value_dim, device=device)
-        self.inputs = torch.zeros(layers, slots * self.ring, net.channels + 2 * net.value_heads, device=device)
+        self.inputs = torch.zeros(layers, slots * self.ring_rows, net.channels + 2 * net.value_heads, device=device)
         ngrams = config.ngrams
         self.ngram_context = NgramContext(ngrams, slots) if ngrams else None
         self.ngram_inputs = torch.zeros(slots, ngrams.ring_rows if ngrams else 0, config.residual_width, device=device)
@@ -65,24 +65,29 @@ class RecurrentCache:
 
         The slots count as empty until `finish`, because a failed pass leaves some layers ahead of the others.
         """
-        stretches = []
+        work_items = []
         row = 0
-        for segment, (first, rollback_floor) in zip(segments, self._tracker.plan(segments), strict=True):
-            stretches.append(
+        for segment, (state_position, rollback_floor) in zip(segments, self._tracker.plan(segments), strict=True):
+            work_items.append(
                 RecurrentSegmentWork(
-                    segment.slot, first, segment.start, rollback_floor, segment.start + len(segment.tokens), row
+                    segment.slot,
+                    state_position,
+                    segment.start,
+                    rollback_floor,
+                    segment.start + len(segment.tokens),
+                    row,
                 )
             )
             row += len(segment.tokens)
             self.forget(segment.slot)
-        return stretches
+        return work_items
 
-    def finish(self, segments: Sequence[Segment], stretches: Sequence[RecurrentSegmentWork]) -> None:
-        """Record that a pass has succeeded. `stretches` is what `begin` returned for the segments."""
+    def finish(self, segments: Sequence[Segment], work_items: Sequence[RecurrentSegmentWork]) -> None:
+        """Record that a pass has succeeded. `work_items` is what `begin` returned for the segments."""
         if self.ngram_context:
             self.ngram_context.commit(segments)
-        for stretch in stretches:
-            self._tracker.reset(stretch.slot, stretch.rollback_floor, stretch.end)
+        for work in work_items:
+            self._tracker.reset(work.slot, work.rollback_floor, work.end)
 
     def forget(self, slot: int, keep: int = 0) -> None:
         """Drop a slot's state, unless it is valid for the first `keep` positions."""
@@ -91,7 +96,7 @@ class RecurrentCache:
     def save(self, slot: int, position: int) -> Saved:
         """Copy the state and its inputs to the host, which needs no computation. Raises ValueError as `begin` does."""
         header = saved.encode_header(self._tracker.state_position(slot, position), position)
-        copy = [header, host_copies.gathered(self._parts(slot))]
+        copy = [header, host_copies.copy_to_host(self._list_tensors(slot))]
         if self.ngram_context:
             copy.append(self.ngram_context.rings[slot].copy().view(np.uint8))
         return copy
@@ -99,8 +104,8 @@ class RecurrentCache:
     def restore(self, copy: Saved, slot: int) -> None:
         state_position, position = saved.decode_header(copy, 2, arrays=3 if self.ngram_context else 2)
         self._tracker.check_saved(state_position, position)
-        destinations = self._parts(slot)
-        parts = host_copies.shaped(copy[1], [part.shape for part in destinations], torch.float32)
+        destinations = self._list_tensors(slot)
+        parts = host_copies.view_as_tensors(copy[1], [part.shape for part in destinations], torch.float32)
         if self.ngram_context:
             ring = self.ngram_context.rings[slot]
             (ring[:],) = saved.split_arrays(copy[2], [(ring.shape, ring.dtype)])
@@ -109,7 +114,7 @@ class RecurrentCache:
             destination.copy_(part)
         self._tracker.reset(slot, state_position, position)
 
-    def _parts(self, slot: int) -> list[Tensor]:
+    def _list_tensors(self, slot: int) -> list[Tensor]:
         """Return a slot's tensors. Each is contiguous, so a GPU needs no extra VRAM to transfer it."""
-        parts = [*self.states[:, slot], *self.inputs[:, slot * self.ring : (slot + 1) * self.ring]]
+        parts = [*self.states[:, slot], *self.inputs[:, slot * self.ring_rows : (slot + 1) * self.ring_rows]]
         return [*parts, self.ngram_inputs[slot]] if self.ngram_context else parts

@@ -1,4 +1,4 @@
-"""Rotary position embedding, half-split ("neox") form, on torch."""
+"""Rotary position embedding (RoPE) on torch, in the NeoX style: dimension i is paired with i + head_dim / 2."""
 
 import torch
 from torch import Tensor
@@ -8,7 +8,7 @@ from dspark.models.config import RopeScaling
 
 
 class RopeTable:
-    """cos and sin for positions [0, length), each [length, head_dim]; sin carries the sign of the rotated half."""
+    """The cosines and sines of all positions, each [length, head_dim]. The first half of the sines is negated."""
 
     def __init__(
         self,
@@ -24,12 +24,12 @@ class RopeTable:
         self.sin = torch.cat([-sin, sin], dim=-1).to(device=device, dtype=dtype)
 
     def at(self, positions: Tensor) -> tuple[Tensor, Tensor]:
-        """Rows for int64 positions [...], shaped [..., 1, head_dim] so that they broadcast over heads."""
+        """Return the cosines and sines of `positions`, as [..., 1, head_dim] so that they broadcast over heads."""
         return self.cos[positions].unsqueeze(-2), self.sin[positions].unsqueeze(-2)
 
 
 def rotate(x: Tensor, cos: Tensor, sin: Tensor) -> Tensor:
-    """Apply the rotation to x [..., heads, head_dim]. Numbers beyond the width of the table stay as they are."""
+    """Apply the rotation to x [..., heads, head_dim]. Dimensions beyond the table's width stay as they are."""
     if (width := cos.shape[-1]) < x.shape[-1]:
         return torch.cat([rotate(x[..., :width], cos, sin), x[..., width:]], dim=-1)
     return torch.addcmul(x * cos, x.roll(x.shape[-1] // 2, dims=-1), sin)

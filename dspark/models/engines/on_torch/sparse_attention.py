@@ -37,7 +37,7 @@ class BlockIndexer:
         self, x: Tensor, angles: tuple[Tensor, Tensor], cache: KVCache, segments: Sequence[Segment]
     ) -> SparseAttention:
         """Store the index keys of the layer's input `x`, and return the attention for its tokens."""
-        projected = torch.unflatten(self._projection(x), 1, (-1, self._indexer.head_dim))
+        projected = torch.unflatten(self._projection(x), 1, (-1, self._indexer.head_dim))  # the queries, then one key
         lengths = [len(segment.tokens) for segment in segments]
         for segment, raw_keys in zip(segments, torch.split(projected[:, -1], lengths), strict=True):
             self._store(cache, segment, raw_keys)
@@ -89,17 +89,11 @@ class SparseAttention:
             _, block_keys = cache.index_keys(layer, segment.slot)
             if attends_one_by_one(cache, segment):
                 for position, row in enumerate(range(rows.start, rows.stop), segment.start):
-                    visible_positions = self._visible_positions(
-                        self._index_queries[row : row + 1], block_keys, position
-                    )
-                    query = q[row : row + 1].clone()  # the last bit of a product depends on its input's alignment
-                    outputs.append(
-                        attend_masked(
-                            query, keys[:, :, visible_positions], values[:, :, visible_positions], None, sinks
-                        )
-                    )
+                    visible = self._visible_positions(self._index_queries[row : row + 1], block_keys, position)
+                    query = q[row : row + 1].clone()  # the last bit of a matmul depends on its input's alignment
+                    outputs.append(attend_masked(query, keys[:, :, visible], values[:, :, visible], None, sinks=sinks))
             else:
-                mask = self._mask(self._index_queries[rows], block_keys, segment.start).repeat(q.shape[2], 1)
+                mask = self._build_mask(self._index_queries[rows], block_keys, segment.start).repeat(q.shape[2], 1)
                 outputs.append(attend_together(q[rows], keys, values, mask, sinks))
         return torch.cat(outputs).flatten(1)
 
@@ -109,13 +103,13 @@ class SparseAttention:
         complete_blocks = (position + 1) // block_tokens
         if complete_blocks <= self._indexer.budget_blocks:
             return slice(position + 1)
-        scores = _scores(query.clone(), block_keys[:complete_blocks])
+        scores = _score_blocks(query.clone(), block_keys[:complete_blocks])
         blocks = best_blocks(scores, self._indexer.budget_blocks)[0].sort().values
         selected_positions = blocks[:, None] * block_tokens + torch.arange(block_tokens, device=query.device)
         tail_positions = torch.arange(complete_blocks * block_tokens, position + 1, device=query.device)
         return torch.cat([selected_positions.flatten(), tail_positions])
 
-    def _mask(self, queries: Tensor, block_keys: Tensor, start: int) -> Tensor:
+    def _build_mask(self, queries: Tensor, block_keys: Tensor, start: int) -> Tensor:
         """Return what is added to the attention scores of the tokens from `start` on, as [tokens, positions]."""
         block_tokens = self._indexer.block_tokens
         end = start + len(queries)
@@ -123,7 +117,7 @@ class SparseAttention:
         is_visible = positions <= positions[start:, None]
         if (complete_blocks := end // block_tokens) > self._indexer.budget_blocks:
             is_incomplete = positions[:complete_blocks] >= (positions[start:, None] + 1) // block_tokens
-            scores = _scores(queries, block_keys[:complete_blocks]).masked_fill_(is_incomplete, -torch.inf)
+            scores = _score_blocks(queries, block_keys[:complete_blocks]).masked_fill_(is_incomplete, -torch.inf)
             is_kept = is_incomplete.scatter(1, best_blocks(scores, self._indexer.budget_blocks), True)
             is_visible[:, : complete_blocks * block_tokens] &= (
                 is_kept[..., None].expand(-1, -1, block_tokens).flatten(1)
@@ -131,7 +125,7 @@ class SparseAttention:
         return torch.zeros_like(is_visible, dtype=self._cache.dtype).masked_fill_(~is_visible, -torch.inf)
 
 
-def _scores(queries: Tensor, block_keys: Tensor) -> Tensor:
+def _score_blocks(queries: Tensor, block_keys: Tensor) -> Tensor:
     """Return the score [tokens, blocks] of each block, in fp32."""
     return (queries.float() @ block_keys.float().T).relu_().sum(1)
 

@@ -5,8 +5,11 @@ reads in place from the KV cache. It computes an online softmax: the largest sco
 (*mass*), and the weighted sum of the values. `merge_parts` then combines the parts of each query.
 
 Positions are read on the device, so a program whose part lies after its request's end does nothing, and no mask tensor
-is needed. `split_keys.SplitAttentionMetadata` describes `slots`, `latest` and `bounds`. `part` counts the keys in a
-part, `GROUP` the query heads per KV head, and `WIDE` the head size rounded up to a power of two.
+is needed. The kernels' less obvious arguments are:
+
+- `slots`: each token's slot in the KV cache, which has `length` positions. `latest`: the last key that it attends to.
+- `bounds`: the index of each request's first token. `q_row`: the stride of a token in `q`. `part`: the keys in a part.
+- `GROUP`: the query heads per KV head. `WIDE`: the head size, rounded up to a power of two. `QUERIES`, `KEYS`: a tile.
 """
 
 import torch
@@ -15,9 +18,9 @@ import triton.language as tl
 from torch import Tensor
 
 MAX_PARTS = 64
-PROGRAMS = 1024
+TARGET_PROGRAM_COUNT = 1024
 """The number of programs that a call aims for, which is several for each multiprocessor of the largest GPUs."""
-KEYS_A_QUERY = 8
+MIN_KEYS_PER_QUERY = 8
 """The fewest keys in a part, per query of a tile. The part's results are then at most a quarter of its keys' bytes."""
 OPTIONS = {"enable_fp_fusion": True, "num_stages": 2}
 """The launch options. Triton warns without `enable_fp_fusion`, and more stages overflow a small GPU's shared memory."""
@@ -35,27 +38,27 @@ def attend_to_parts(
 ):  # fmt: skip
     """Compute, for each token, head and part, the largest score and the sums of weights and of weighted values."""
     kv_head = tl.program_id(0) % KV_HEADS
-    places = tl.program_id(0) // KV_HEADS * QUERIES + tl.arange(0, QUERIES)
-    first = tl.load(bounds + tl.program_id(2))
-    rows = first + places // GROUP
-    heads = kv_head * GROUP + places % GROUP
-    present = rows < tl.load(bounds + tl.program_id(2) + 1)
+    query_indices = tl.program_id(0) // KV_HEADS * QUERIES + tl.arange(0, QUERIES)
+    first_row = tl.load(bounds + tl.program_id(2))
+    rows = first_row + query_indices // GROUP
+    heads = kv_head * GROUP + query_indices % GROUP
+    is_query = rows < tl.load(bounds + tl.program_id(2) + 1)
     dims = tl.arange(0, WIDE)[None, :]
-    last = tl.load(latest + rows, present, -1).to(tl.int32)
-    start = tl.maximum(tl.min(tl.where(present, last, length)) - window + 1, 0) + tl.program_id(1) * part
-    stop = tl.minimum(start + part, tl.max(last) + 1)
-    queries = tl.load(q + (rows * q_row + heads * HEAD_DIM)[:, None] + dims, present[:, None] & (dims < HEAD_DIM), 0.0)
-    cache_row = (tl.load(slots + first) * KV_HEADS + kv_head) * length
+    last_key = tl.load(latest + rows, is_query, -1).to(tl.int32)
+    start = tl.maximum(tl.min(tl.where(is_query, last_key, length)) - window + 1, 0) + tl.program_id(1) * part
+    stop = tl.minimum(start + part, tl.max(last_key) + 1)
+    queries = tl.load(q + (rows * q_row + heads * HEAD_DIM)[:, None] + dims, is_query[:, None] & (dims < HEAD_DIM), 0.0)
+    cache_row = (tl.load(slots + first_row) * KV_HEADS + kv_head) * length
     # A query may see no key of a part, and -inf would then give NaN.
     peak = tl.full((QUERIES,), -1e30, tl.float32)
     mass = tl.zeros((QUERIES,), tl.float32)
     total = tl.zeros((QUERIES, WIDE), tl.float32)
     for step in range(start, stop, KEYS):
-        at = step + tl.arange(0, KEYS)
-        offsets = (cache_row + at)[:, None] * HEAD_DIM + dims
-        in_part = (at < stop)[:, None] & (dims < HEAD_DIM)
+        key_positions = step + tl.arange(0, KEYS)
+        offsets = (cache_row + key_positions)[:, None] * HEAD_DIM + dims
+        in_part = (key_positions < stop)[:, None] & (dims < HEAD_DIM)
         scores = tl.dot(queries, tl.trans(tl.load(keys + offsets, in_part, 0.0)), input_precision="ieee") * scale
-        distance = last[:, None] - at[None, :]
+        distance = last_key[:, None] - key_positions[None, :]
         scores = tl.where((distance >= 0) & (distance < window), scores, -float("inf"))
         new_peak = tl.maximum(peak, tl.max(scores, 1))
         weights = tl.exp(scores - new_peak[:, None])
@@ -65,10 +68,10 @@ def attend_to_parts(
         peak = new_peak
         mass = mass * rescale + tl.sum(weights, 1)
     output_index = (rows * (KV_HEADS * GROUP) + heads) * tl.num_programs(1) + tl.program_id(1)
-    tl.store(peaks + output_index, peak, present)
-    tl.store(masses + output_index, mass, present)
+    tl.store(peaks + output_index, peak, is_query)
+    tl.store(masses + output_index, mass, is_query)
     tl.store(
-        sums + output_index[:, None] * HEAD_DIM + dims, total, (present & (mass != 0))[:, None] & (dims < HEAD_DIM)
+        sums + output_index[:, None] * HEAD_DIM + dims, total, (is_query & (mass != 0))[:, None] & (dims < HEAD_DIM)
     )
 
 
@@ -87,12 +90,12 @@ def merge_parts(
     mass = tl.exp(sink - peak)
     for step in range(0, parts, AT_ONCE):
         part_indices = step + tl.arange(0, AT_ONCE)
-        at = output_index * parts + part_indices
-        part_scales = tl.exp(tl.load(peaks + at, part_indices < parts, -1e30) - peak)
-        part_masses = tl.load(masses + at, part_indices < parts, 0.0)
+        input_indices = output_index * parts + part_indices
+        part_scales = tl.exp(tl.load(peaks + input_indices, part_indices < parts, -1e30) - peak)
+        part_masses = tl.load(masses + input_indices, part_indices < parts, 0.0)
         is_written = (part_masses != 0)[:, None] & (dims < HEAD_DIM)[None, :]
         total += tl.sum(
-            tl.load(sums + at[:, None] * HEAD_DIM + dims[None, :], is_written, 0.0) * part_scales[:, None], 0
+            tl.load(sums + input_indices[:, None] * HEAD_DIM + dims[None, :], is_written, 0.0) * part_scales[:, None], 0
         )
         mass += tl.sum(part_masses * part_scales)
     tl.store(out + output_index * HEAD_DIM + dims, total / mass, dims < HEAD_DIM)
@@ -114,12 +117,12 @@ def merge_sizes(head_dim: int, wide: int) -> dict[str, int]:
     return {"HEAD_DIM": head_dim, "WIDE": wide, "MAX_PARTS": MAX_PARTS, "AT_ONCE": 8}
 
 
-def division(programs: int, key_count: int, queries: int, keys: int) -> tuple[int, int]:
+def divide_keys(programs: int, key_count: int, queries: int, keys: int) -> tuple[int, int]:
     """Return the number and size of the parts that `key_count` keys are split into.
 
     A tile is `queries` by `keys`, and each part takes `programs` programs.
     """
-    part_count = max(1, min(MAX_PARTS, PROGRAMS // programs, key_count // (KEYS_A_QUERY * queries)))
+    part_count = max(1, min(MAX_PARTS, TARGET_PROGRAM_COUNT // programs, key_count // (MIN_KEYS_PER_QUERY * queries)))
     keys_per_part = triton.cdiv(key_count, part_count * keys) * keys
     return triton.cdiv(key_count, keys_per_part), keys_per_part
 
@@ -138,29 +141,15 @@ def attend(
     tiles = kv_heads * triton.cdiv(width * constants["GROUP"], constants["QUERIES"])
     requests = len(bounds) - 1
     window = min(window or span, span)
-    part_count, keys_per_part = division(
+    part_count, keys_per_part = divide_keys(
         tiles * requests, min(span, window + width - 1), constants["QUERIES"], constants["KEYS"]
     )
     peaks, masses, sums = (q.new_empty((rows, heads, part_count, n), dtype=torch.float32) for n in (1, 1, head_dim))
     out = q.new_empty((rows, heads * head_dim))
     with torch.cuda.device(q.device):  # Triton launches on the current one
-        kernel_args = (
-            q,
-            keys,
-            values,
-            slots,
-            latest,
-            bounds,
-            sums,
-            peaks,
-            masses,
-            q.stride(0),
-            length,
-            window,
-            keys_per_part,
-            scale,
-        )
-        attend_to_parts[tiles, part_count, requests](*kernel_args, **constants, **OPTIONS)
+        tensors = q, keys, values, slots, latest, bounds, sums, peaks, masses
+        scalars = q.stride(0), length, window, keys_per_part, scale
+        attend_to_parts[tiles, part_count, requests](*tensors, *scalars, **constants, **OPTIONS)
         merge_parts[rows, heads](
             sums, peaks, masses, sinks, out, part_count, **merge_sizes(head_dim, constants["WIDE"]), **OPTIONS
         )

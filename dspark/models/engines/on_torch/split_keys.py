@@ -32,7 +32,7 @@ class SplitAttentionMetadata(NamedTuple):
     width: int
     """The maximum number of tokens of a request."""
     span: int
-    """A bound above every key that is attended to."""
+    """An upper bound on the number of KV positions of a request."""
 
     @classmethod
     def even(cls, slots: Tensor, latest: Tensor, span: int) -> SplitAttentionMetadata:
@@ -54,9 +54,10 @@ class SplitKeys:
             return
         self._no_sinks = caches[0].new_full((heads,), -torch.inf, dtype=torch.float32)
         fallback_warning = "attention does not split the keys, so long contexts leave most of the card idle"
-        for example_keys in {(keys.shape[1], keys.shape[3]): keys for keys in caches}.values():
+        keys_by_head_shape = {(keys.shape[1], keys.shape[3]): keys for keys in caches}
+        for example_keys in keys_by_head_shape.values():
             trial = _Trial(heads, example_keys)
-            self.unused_because = objection(trial.on_kernels, trial.with_masks, fallback_warning)
+            self.unused_because = objection(trial.run_kernels, trial.run_reference, fallback_warning)
             if self.unused_because:
                 return
 
@@ -65,7 +66,7 @@ class SplitKeys:
         q: Tensor,
         keys: Tensor,
         values: Tensor,
-        runs: SplitAttentionMetadata,
+        metadata: SplitAttentionMetadata,
         *,
         window: int = 0,
         sinks: Tensor | None = None,
@@ -73,7 +74,7 @@ class SplitKeys:
     ) -> Tensor:
         """Map q [tokens, heads, head_dim] to [tokens, heads * head_dim]. A CUDA graph can capture the call."""
         dense_q = q if q.stride()[1:] == (q.shape[2], 1) else q.contiguous()
-        return _attend(dense_q, keys, values, self._no_sinks if sinks is None else sinks, runs, window, scale)
+        return _attend(dense_q, keys, values, self._no_sinks if sinks is None else sinks, metadata, window, scale)
 
 
 def _attend(
@@ -81,13 +82,13 @@ def _attend(
     keys: Tensor,
     values: Tensor,
     sinks: Tensor,
-    runs: SplitAttentionMetadata,
+    metadata: SplitAttentionMetadata,
     window: int,
     scale: float | None,
 ) -> Tensor:
     from dspark.models.engines.on_torch import split_kernels
 
-    out: Tensor = split_kernels.attend(q, keys, values, sinks, runs, window, scale or q.shape[2] ** -0.5)
+    out: Tensor = split_kernels.attend(q, keys, values, sinks, metadata, window, scale or q.shape[2] ** -0.5)
     return out
 
 
@@ -104,21 +105,19 @@ class _Trial:
         self._sinks = torch.linspace(0, 6, heads, device=example_keys.device)
         self._latest = torch.arange(_TRIAL_KEYS - len(self._q), _TRIAL_KEYS, device=example_keys.device)
 
-    def on_kernels(self) -> Tensor:
-        calls = (
-            SplitAttentionMetadata.even(self._latest.new_zeros(1), self._latest[None, :n], _TRIAL_KEYS)
-            for n in self._widths
-        )
-        kv_and_sinks = self._keys, self._values, self._sinks
-        return torch.cat([_attend(self._q[: runs.width], *kv_and_sinks, runs, 0, None) for runs in calls])
+    def run_kernels(self) -> Tensor:
+        outputs = []
+        for width in self._widths:
+            metadata = SplitAttentionMetadata.even(self._latest.new_zeros(1), self._latest[None, :width], _TRIAL_KEYS)
+            q = self._q[:width]
+            outputs.append(_attend(q, self._keys, self._values, self._sinks, metadata, window=0, scale=None))
+        return torch.cat(outputs)
 
-    def with_masks(self) -> Tensor:
-        """Compute the reference for `on_kernels` with torch's attention, in which each token is a request."""
+    def run_reference(self) -> Tensor:
+        """Compute the reference for `run_kernels` with torch's attention, in which each token is a request."""
         q = self._q
         is_masked = torch.arange(_TRIAL_KEYS, device=self._q.device) > self._latest[:, None, None, None]
         mask = q.new_zeros(is_masked.shape).masked_fill_(is_masked, -torch.inf)
-        expanded_kv = (rows.expand(len(q), -1, -1, -1) for rows in (self._keys, self._values))
-        out = attend_masked(
-            torch.unflatten(q, 1, (-1, self._group)), next(expanded_kv), next(expanded_kv), mask, self._sinks
-        )
+        keys, values = (cached.expand(len(q), -1, -1, -1) for cached in (self._keys, self._values))
+        out = attend_masked(torch.unflatten(q, 1, (-1, self._group)), keys, values, mask, self._sinks)
         return torch.cat([out[:width].flatten(1) for width in self._widths])

@@ -21,7 +21,7 @@ def aligned_bytes(*sizes: int) -> int:
     return sum(-(-size // ALIGNMENT) * ALIGNMENT for size in sizes)
 
 
-def _spans(sizes: Iterable[int]) -> list[slice]:
+def _aligned_slices(sizes: Iterable[int]) -> list[slice]:
     spans = []
     start = 0
     for size in sizes:
@@ -41,19 +41,19 @@ class DeviceStaging:
         self.device = torch.device(device)
         self._grows = grows
         self._is_gpu = self.device.type != "cpu"
-        self._uploading = False
+        self._is_uploading = False
         self._allocate_upload_buffers(up)
-        self._down = self._host(down if self._is_gpu else 0)
+        self._download_buffer = self._allocate_pinned(down if self._is_gpu else 0)
 
     @torch.inference_mode(False)  # a tensor from inference mode could not be written outside it
-    def _host(self, size: int) -> Tensor:
+    def _allocate_pinned(self, size: int) -> Tensor:
         return torch.empty(size, dtype=torch.uint8, pin_memory=self._is_gpu and size > 0)
 
     @torch.inference_mode(False)
     def _allocate_upload_buffers(self, size: int) -> None:
-        self._up = self._host(size)
+        self._host_upload_buffer = self._allocate_pinned(size)
         self._device_upload_buffer = (
-            torch.empty(size, dtype=torch.uint8, device=self.device) if self._is_gpu else self._up
+            torch.empty(size, dtype=torch.uint8, device=self.device) if self._is_gpu else self._host_upload_buffer
         )
 
     def _grown_size(self, needed_bytes: int, buffer_bytes: int) -> int:
@@ -63,20 +63,20 @@ class DeviceStaging:
 
     def upload(self, *arrays: NDArray[Any]) -> list[Tensor]:
         """Return the arrays on the device, valid until the next upload. Pass bf16 as int16, and `view` the result."""
-        if self._uploading:  # no download has waited since, so the device may still be reading the buffer
+        if self._is_uploading:  # no download has waited since, so the device may still be reading the buffer
             self._wait()
         size = aligned_bytes(*(array.nbytes for array in arrays))
-        if size > len(self._up):
-            self._allocate_upload_buffers(self._grown_size(size, len(self._up)))
-        host = self._up.numpy()
+        if size > len(self._host_upload_buffer):
+            self._allocate_upload_buffers(self._grown_size(size, len(self._host_upload_buffer)))
+        host = self._host_upload_buffer.numpy()
         tensors = []
-        for array, span in zip(arrays, _spans(array.nbytes for array in arrays), strict=True):
+        for array, span in zip(arrays, _aligned_slices(array.nbytes for array in arrays), strict=True):
             staged = host[span].view(array.dtype).reshape(array.shape)
             staged[...] = array
             tensors.append(self._device_upload_buffer[span].view(torch.from_numpy(staged).dtype).view(array.shape))
         if self._is_gpu:
-            self._device_upload_buffer[:size].copy_(self._up[:size], non_blocking=True)
-            self._uploading = True
+            self._device_upload_buffer[:size].copy_(self._host_upload_buffer[:size], non_blocking=True)
+            self._is_uploading = True
         return tensors
 
     def download(self, *tensors: Tensor) -> list[NDArray[Any]]:
@@ -91,13 +91,13 @@ class DeviceStaging:
     def start_download(self, *tensors: Tensor) -> tuple[Tensor, ...]:
         """Start copying tensors to the host. The returned tensors are valid once the caller has synchronised."""
         size = aligned_bytes(*(tensor.nbytes for tensor in tensors))
-        if size > len(self._down):
-            self._down = self._host(self._grown_size(size, len(self._down)))
+        if size > len(self._download_buffer):
+            self._download_buffer = self._allocate_pinned(self._grown_size(size, len(self._download_buffer)))
         return tuple(
-            self._down[span].view(tensor.dtype).view(tensor.shape).copy_(tensor, non_blocking=True)
-            for tensor, span in zip(tensors, _spans(tensor.nbytes for tensor in tensors), strict=True)
+            self._download_buffer[span].view(tensor.dtype).view(tensor.shape).copy_(tensor, non_blocking=True)
+            for tensor, span in zip(tensors, _aligned_slices(tensor.nbytes for tensor in tensors), strict=True)
         )
 
     def _wait(self) -> None:
         torch.cuda.current_stream(self.device).synchronize()
-        self._uploading = False
+        self._is_uploading = False

@@ -1,4 +1,4 @@
-"""Refuses the targets that torch does not compute, without importing it."""
+"""Refuses the models that the torch engine cannot run. It is a separate module so that it needs no import of torch."""
 
 from dspark.models.config import ModelConfigError
 from dspark.models.files import hadamard

@@ -102,17 +102,15 @@ class TorchTarget:
             torch.set_num_threads(self._threads)
         result = self.network.forward(cache, segments, tap_layers=tap_layers, logit_rows=logit_rows)
         token_count = sum(len(segment.tokens) for segment in segments)
-        logit_outputs = result.logits.max(-1) if self._keeps_logits else (result.logits.float(),)
+        # If the logits stay on the device, only each row's maximum and argmax are downloaded.
+        values, *argmaxes = result.logits.max(-1) if self._keeps_logits else (result.logits,)
         taps = result.logits.new_empty(token_count, 0, dtype=torch.bfloat16) if result.taps is None else result.taps
         finite_flags = () if result.finite is None else (result.finite,)
-        logits, *other_arrays = self.network.staging.download(
-            logit_outputs[0].float(), taps, *logit_outputs[1:], *finite_flags
-        )
-        if finite_flags and not other_arrays[-1]:
+        host_values, host_taps, *extras = self.network.staging.download(values.float(), taps, *argmaxes, *finite_flags)
+        if finite_flags and not extras[-1]:  # the KV entries may hold NaN now
             cache.spoiled.update(segment.slot for segment in segments)
-        if self._keeps_logits:
-            device_logits = TorchLogits(
-                result.logits, logits, other_arrays[1].tolist(), self._top_k_staging, self._row_staging
-            )
-            logits = cast(Logits, device_logits)
-        return ForwardResult(logits, other_arrays[0])
+        if not self._keeps_logits:
+            return ForwardResult(host_values, host_taps)
+        argmax_ids = extras[0].tolist()
+        device_logits = TorchLogits(result.logits, host_values, argmax_ids, self._top_k_staging, self._row_staging)
+        return ForwardResult(cast(Logits, device_logits), host_taps)

@@ -1,4 +1,4 @@
-"""A card gets our Triton kernels only once they have been compiled for it and have agreed with plain torch on it."""
+"""Tests a Triton kernel at load: it is used only if it compiles for this GPU, and agrees with a reference in torch."""
 
 import logging
 from collections.abc import Callable
@@ -10,24 +10,29 @@ from dspark.process.installation.packages import install_command
 
 log = logging.getLogger(__name__)
 
-CLOSE = 0.05
+RELATIVE_TOLERANCE = 0.05
 """The tolerance, relative to the result's norm. It is far above bf16's rounding, and far below an indexing error."""
 
 
-def objection(kernels: Callable[[], Tensor], plain: Callable[[], Tensor], otherwise: str) -> str | None:
-    """Why `kernels`, which imports Triton, cannot stand for `plain`. The log says so once, with `otherwise`."""
+def objection(
+    run_kernels: Callable[[], Tensor], run_reference: Callable[[], Tensor], fallback_warning: str
+) -> str | None:
+    """Return why the Triton kernels cannot be used, or None if their result agrees with the reference.
+
+    `run_kernels` must import Triton itself. A failure is logged once, followed by `fallback_warning`.
+    """
     try:
-        found = kernels()
+        actual = run_kernels()
     except ImportError:
         reason = f"Triton is not installed ({install_command('triton')})"
-    except Exception as error:  # its compiler, the C compiler that it calls and the driver each have their own
+    except Exception as error:  # Triton's compiler, the C compiler and the driver each raise their own types
         reason = f"Triton does not run here ({type(error).__name__}: {' '.join(str(error).split())[:200]})"
     else:
-        wanted = plain().float()
-        if (found - wanted).norm() <= CLOSE * wanted.norm():
+        expected = run_reference().float()
+        if (actual - expected).norm() <= RELATIVE_TOLERANCE * expected.norm():
             return None
         reason = "Triton's kernels give wrong results here"
-    say_once(f"{reason}: {otherwise}")
+    say_once(f"{reason}: {fallback_warning}")
     return reason
 
 

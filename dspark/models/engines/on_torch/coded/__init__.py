@@ -1,12 +1,10 @@
-"""Products with matrices that stay in the codes of their checkpoint: FP8 in tiles, FP4 in blocks, and bf16.
+"""Matmuls with *coded* matrices, which stay in their checkpoint's number format: block-scaled FP8, FP4 or bf16.
 
-Matrices come as numpy arrays of their stored bytes, [out, bytes of a row]. They may be mapped from a file, and may be
-slices of rows or of columns that begin at the border of a scale.
+DeepSeek-V4's drafter is stored in these formats. A matrix is a numpy array of its stored bytes, [out, bytes of a row].
+It may be memory-mapped, and may be a slice of rows or columns that begins at the boundary of a scale's block.
 
-DeepSeek-V4's drafter is stored so. On a CPU, FP8 and bf16 are multiplied with activations in fp32. That needs the
-compiled library, and inputs that are a multiple of 128; otherwise plain torch computes. Experts in FP4 are packed at
-load, and their activations have 8 bits with `--dtype packed`, and else 16. On a GPU, that drafter's Sinkhorn steps and
-its rounding of keys are one Triton kernel each.
+On a CPU, dspark's C kernels multiply FP8 and bf16 with fp32 activations if the input width is a multiple of 128, and
+torch does otherwise. FP4 experts are repacked at load. Their activations have 8 bits with `--dtype packed`, else 16.
 """
 
 from dspark.models.engines.on_torch.coded.experts import CodedExperts

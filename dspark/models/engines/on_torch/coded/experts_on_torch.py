@@ -1,8 +1,6 @@
 """Computes MoE experts in plain torch, as the fallback where no fused kernel exists.
 
-FP4 weights are dequantised anew in every pass, so this is many times slower than a kernel.
-
-On a GPU, every token is also multiplied with as many experts as the whole batch could have chosen.
+FP4 weights are dequantised in every pass, so this is many times slower than a kernel.
 """
 
 import math
@@ -64,6 +62,7 @@ def stacked(experts: Sequence[Expert], device: torch.device | str) -> Stacked:
     """Upload the experts to a device, still quantised. They pass through the host's memory one matrix at a time."""
 
     def stack(matrix: int, part: int) -> Tensor:
+        """Stack the codes (`part` 0) or the scales (1) of one projection."""
         stacked_part = torch.empty((len(experts), *experts[0][matrix][part].shape), dtype=torch.uint8, device=device)
         for number, expert in enumerate(experts):
             stacked_part[number].copy_(as_tensor(expert[matrix][part]))
@@ -80,19 +79,19 @@ class OneByOne:
     """
 
     def __init__(self, product: Callable[[int, int, Tensor], Tensor], held: range, gating: Gating) -> None:
-        self._product = product
-        self._held = held
+        self._multiply = product
+        self._expert_ids = held
         self._gating = gating
 
     def __call__(self, x: Tensor, chosen: Tensor, weights: Tensor) -> Tensor:
         total = torch.zeros(x.shape)
-        for expert_id in sorted(set(chosen.flatten().tolist()).intersection(self._held)):
+        for expert_id in sorted(set(chosen.flatten().tolist()).intersection(self._expert_ids)):
             rows, top_k_indices = torch.where(chosen == expert_id)
             inputs = x[rows]
-            expert = expert_id - self._held.start
-            activations = self._gating(self._product(0, expert, inputs), self._product(1, expert, inputs))
+            expert = expert_id - self._expert_ids.start
+            activations = self._gating(self._multiply(0, expert, inputs), self._multiply(1, expert, inputs))
             total.index_add_(
-                0, rows, self._product(2, expert, activations) * weights[rows, top_k_indices, None].float()
+                0, rows, self._multiply(2, expert, activations) * weights[rows, top_k_indices, None].float()
             )
         return total
 

@@ -25,7 +25,7 @@ def decode_fp8(weight: np.ndarray | Tensor, scale: np.ndarray | Tensor, tile: in
     """Return fp32 [out, in], from codes [out, in] and scales [out / tile, in / tile], both rounded up."""
     check_fp8(weight, scale, tile)
     outputs, inputs = weight.shape
-    tiles = _powers(as_tensor(scale)).repeat_interleave(tile, 0).repeat_interleave(tile, 1)
+    tiles = _decode_scales(as_tensor(scale)).repeat_interleave(tile, 0).repeat_interleave(tile, 1)
     return as_tensor(weight).view(torch.float8_e4m3fn).float().mul_(tiles[:outputs, :inputs])
 
 
@@ -34,9 +34,9 @@ def decode_fp4(weight: np.ndarray | Tensor, scale: np.ndarray | Tensor) -> Tenso
     check_fp4(weight, scale)
     code_pairs = as_tensor(weight)
     codes = torch.stack((code_pairs & 15, code_pairs >> 4), -1).to(torch.int16)
-    # Placed in an fp16 across the border of exponent and mantissa, the three low bits give 2^-14 times the value.
+    # Move the sign (bit 3) and the exponent and mantissa (bits 0 to 2) into an fp16, which is 2^-14 times the value.
     values = ((codes & 7) << 9 | (codes & 8) << 12).view(torch.float16).float().mul_(2.0**14)
-    return values.reshape(*scale.shape, FP4_BLOCK).mul_(_powers(as_tensor(scale))[..., None]).flatten(-2)
+    return values.reshape(*scale.shape, FP4_BLOCK).mul_(_decode_scales(as_tensor(scale))[..., None]).flatten(-2)
 
 
 def decode_bf16(bits: np.ndarray) -> Tensor:
@@ -65,8 +65,8 @@ def as_tensor(stored: np.ndarray | Tensor) -> Tensor:
     return stored if isinstance(stored, Tensor) else torch.from_numpy(as_bytes(stored).copy())
 
 
-def _powers(scale: Tensor) -> Tensor:
+def _decode_scales(scale: Tensor) -> Tensor:
     """Convert scale bytes to the fp32 powers of two that they stand for."""
-    # 0 stands for 2^-127, which is a subnormal float, and 255 for NaN.
+    # The byte becomes the exponent field. 0 (the subnormal 2^-127) and 255 (NaN) also need the top bit of the mantissa.
     exponent = scale.int()
     return (exponent << 23 | ((exponent == 0) | (exponent == 255)).int() << 22).view(torch.float32)

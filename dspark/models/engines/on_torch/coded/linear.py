@@ -24,8 +24,8 @@ from dspark.models.engines.on_torch.coded.formats import (
 Product = Callable[[Tensor], Tensor]
 """A function that maps x [..., in] to [..., out], in the same dtype."""
 
-_PIECE = 1 << 22
-"""The number of weights that are decoded at a time, so that no whole matrix lies in host memory as floats."""
+_DECODE_CHUNK_WEIGHTS = 1 << 22
+"""The number of weights that are decoded at a time, so that no whole matrix is in host memory as floats."""
 
 
 def fp8_linear(
@@ -38,20 +38,20 @@ def fp8_linear(
     weight = as_bytes(weight)
     scale = as_bytes(scale)
     check_fp8(weight, scale, tile)
-    if torch.device(device).type == "cpu" and on_cpu.takes(weight.shape[1]):
+    if torch.device(device).type == "cpu" and on_cpu.supports_input_width(weight.shape[1]):
         return on_cpu.CodedCpuProduct(weight, scale, tile)
 
-    def decoded(rows: slice) -> Tensor:
+    def decode_rows(rows: slice) -> Tensor:
         tiles = slice(rows.start // tile, rows.stop // tile)
         return decode_fp8(as_tensor(weight[rows]), as_tensor(scale[tiles]), tile)
 
-    return _on_torch(decoded, weight.shape[0], weight.shape[1], device, dtype)
+    return _on_torch(decode_rows, weight.shape[0], weight.shape[1], device, dtype)
 
 
 def bf16_linear(bits: np.ndarray, device: torch.device | str, dtype: torch.dtype) -> Product:
     """Return the product with a bf16 matrix. `bits` is [out, in] of 16 bits, or [out, 2 * in] of bytes."""
     bits = as_bytes(bits)
-    if torch.device(device).type == "cpu" and on_cpu.takes(bits.shape[1] // 2):
+    if torch.device(device).type == "cpu" and on_cpu.supports_input_width(bits.shape[1] // 2):
         return on_cpu.CodedCpuProduct(bits)
     return _on_torch(lambda rows: decode_bf16(bits[rows]), bits.shape[0], bits.shape[1] // 2, device, dtype)
 
@@ -59,7 +59,7 @@ def bf16_linear(bits: np.ndarray, device: torch.device | str, dtype: torch.dtype
 def _on_torch(
     decode_rows: Callable[[slice], Tensor], outputs: int, inputs: int, device: torch.device | str, dtype: torch.dtype
 ) -> Product:
-    rows_per_piece = max(1, _PIECE // inputs // FP8_TILE) * FP8_TILE
+    rows_per_piece = max(1, _DECODE_CHUNK_WEIGHTS // inputs // FP8_TILE) * FP8_TILE
     pieces = [slice(start, start + rows_per_piece) for start in range(0, outputs, rows_per_piece)]
     if torch.device(device).type == "cpu":
         return lambda x: torch.cat([F.linear(x, decode_rows(rows).to(dtype)) for rows in pieces], -1)

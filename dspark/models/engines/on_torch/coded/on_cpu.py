@@ -25,7 +25,7 @@ from dspark.native import step_library
 _MATRICES = "gate", "up", "down"
 
 
-def takes(inputs: int) -> bool:
+def supports_input_width(inputs: int) -> bool:
     """Return whether `CodedCpuProduct` supports this input width. `row_major_matrix` in step.h has the rule."""
     return step_library.library() is not None and inputs % 128 == 0
 
@@ -46,8 +46,8 @@ class CodedCpuProduct:
         if tile not in ((0,) if scales is None else (32, 128)):
             raise ValueError(f"compiled code has no tiles of {tile}")
         self._native = native
-        self._arrays = (codes, scales)  # compiled code holds their addresses
-        self._code = step_library.INSTRUCTIONS.index(instructions or best_instructions())
+        self._keep_alive = (codes, scales)  # compiled code holds their addresses
+        self._instruction_set = step_library.INSTRUCTIONS.index(instructions or best_instructions())
         self._matrix = step_library.RowMajorMatrix(codes.ctypes.data, stride=codes.strides[0], scale_block=tile)
         if scales is not None:
             self._matrix.scales = scales.ctypes.data
@@ -65,7 +65,7 @@ class CodedCpuProduct:
         matmul_args = step_library.RowMajorMatmulArgs(
             self._matrix, self._outputs, self._inputs, floats.data_ptr(), y.data_ptr(), x.numel() // self._inputs
         )
-        self._native.dspark_step_row_major_matmul(self._code, matmul_args, torch_threads())
+        self._native.dspark_step_row_major_matmul(self._instruction_set, matmul_args, torch_threads())
         return y.to(x.dtype)
 
 
@@ -75,7 +75,7 @@ class ExpertSum:
     def __init__(
         self, held: Sequence[Expert], first: int, limit: float, narrow: bool, instructions: str | None = None
     ) -> None:
-        stacks = {name: _stack(column) for name, column in zip(_MATRICES, zip(*held, strict=True), strict=True)}
+        stacks = {name: _stack(matrices) for name, matrices in zip(_MATRICES, zip(*held, strict=True), strict=True)}
         self._panels = Panels(stacks, instructions)
         self._scratch = AlignedBuffer(np.uint8)
         self._args = step_library.MoeArgs()

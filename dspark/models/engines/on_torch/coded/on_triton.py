@@ -5,9 +5,10 @@
 outputs for all of its choices. A program whose expert has no choice ends at once. So the launch grids depend only on
 the matrices, and not on the routing.
 
-The router runs on the GPU too, and the host never learns what it chose. A pass therefore synchronises only once, and a
-MoE draft model runs in CUDA graphs. A token's results are added in a fixed order, so the same batch always gives the
-same bits.
+`choices` lists the choices' indices in that order, and `bounds` says where each expert's choices begin. `k` is the
+number of experts per token. `BAND` outputs, `CHOICES` choices and `STEP` inputs make up one tile of a matmul.
+
+The routing stays on the GPU, so a pass synchronises only once, and a MoE draft model can run in CUDA graphs.
 """
 
 import math
@@ -29,12 +30,12 @@ OPTIONS = {"enable_fp_fusion": True}
 
 
 @triton.jit
-def _tile(matrix, rows, step, ROW: tl.constexpr, STEP: tl.constexpr):
+def _tile_addresses(matrix, rows, step, ROW: tl.constexpr, STEP: tl.constexpr):
     return matrix + rows[:, None] * ROW + tl.arange(0, STEP)[None, :] + step * STEP
 
 
 @triton.jit
-def _product(codes, scales, bias, outputs, rows, present, INPUTS: tl.constexpr, STEP: tl.constexpr):
+def _product(codes, scales, bias, outputs, rows, is_valid, INPUTS: tl.constexpr, STEP: tl.constexpr):
     """Multiply by a `StackedExpertMatrix`, and return fp32 [outputs, rows].
 
     `outputs` are row numbers of its matrices, and `rows` are the addresses of the inputs.
@@ -42,15 +43,15 @@ def _product(codes, scales, bias, outputs, rows, present, INPUTS: tl.constexpr, 
     count: tl.constexpr = outputs.shape[0]
     total = tl.zeros((count, rows.shape[0]), tl.float32)
     for step in range(INPUTS // STEP):
-        x = tl.load(rows[None, :] + step * STEP + tl.arange(0, STEP)[:, None], present[None, :], 0.0)
+        x = tl.load(rows[None, :] + step * STEP + tl.arange(0, STEP)[:, None], is_valid[None, :], 0.0)
         if scales is None:
-            weights = tl.load(_tile(codes, outputs, step, INPUTS, STEP))
+            weights = tl.load(_tile_addresses(codes, outputs, step, INPUTS, STEP))
         else:
-            both = tl.load(_tile(codes, outputs, step, INPUTS // 2, STEP // 2)).to(tl.uint16)
-            code = tl.interleave(both, both >> 4)
+            code_pairs = tl.load(_tile_addresses(codes, outputs, step, INPUTS // 2, STEP // 2)).to(tl.uint16)
+            code = tl.interleave(code_pairs, code_pairs >> 4)
             # As in `decode_fp4`, these bits are an fp16 of 2^-14 times the value.
             values = ((code & 7) << 9 | (code & 8) << 12).to(tl.float16, bitcast=True).to(tl.float32)
-            exponents = tl.load(_tile(scales, outputs, step, INPUTS // 32, STEP // 32)).to(tl.int32)
+            exponents = tl.load(_tile_addresses(scales, outputs, step, INPUTS // 32, STEP // 32)).to(tl.int32)
             powers = (exponents << 23).to(tl.float32, bitcast=True) * 16384.0
             weights = tl.reshape(tl.reshape(values, (count, STEP // 32, 32)) * powers[:, :, None], (count, STEP))
         total = tl.dot(weights.to(x.dtype), x, total, input_precision="ieee")
@@ -72,12 +73,16 @@ def expand(
     start = tl.load(bounds + expert)
     end = tl.load(bounds + expert + 1)
     while start < end:
-        at = start + tl.arange(0, CHOICES)
-        rows = x + tl.load(choices + at, at < end, 0) // k * INPUTS
-        gate = tl.minimum(_product(gate_codes, gate_scales, gate_bias, outputs, rows, at < end, INPUTS, STEP), limit)
-        up = tl.clamp(_product(up_codes, up_scales, up_bias, outputs, rows, at < end, INPUTS, STEP), -limit, limit)
+        sorted_indices = start + tl.arange(0, CHOICES)
+        rows = x + tl.load(choices + sorted_indices, sorted_indices < end, 0) // k * INPUTS
+        gate = tl.minimum(
+            _product(gate_codes, gate_scales, gate_bias, outputs, rows, sorted_indices < end, INPUTS, STEP), limit
+        )
+        up = tl.clamp(
+            _product(up_codes, up_scales, up_bias, outputs, rows, sorted_indices < end, INPUTS, STEP), -limit, limit
+        )
         gated = gate * tl.sigmoid(gate * (slope + cubic * gate * gate)) * (up + offset)
-        tl.store(between + at[None, :] * OUTPUTS + band[:, None], gated, (at < end)[None, :])
+        tl.store(between + sorted_indices[None, :] * OUTPUTS + band[:, None], gated, (sorted_indices < end)[None, :])
         start += CHOICES
 
 
@@ -93,11 +98,13 @@ def contract(
     start = tl.load(bounds + expert)
     end = tl.load(bounds + expert + 1)
     while start < end:
-        at = start + tl.arange(0, CHOICES)
-        choice = tl.load(choices + at, at < end, 0)
-        result = _product(codes, scales, bias, outputs, between + at * INPUTS, at < end, INPUTS, STEP)
+        sorted_indices = start + tl.arange(0, CHOICES)
+        choice = tl.load(choices + sorted_indices, sorted_indices < end, 0)
+        result = _product(
+            codes, scales, bias, outputs, between + sorted_indices * INPUTS, sorted_indices < end, INPUTS, STEP
+        )
         result *= tl.load(weights + choice).to(tl.float32)[None, :]
-        tl.store(parts + choice[None, :] * OUTPUTS + band[:, None], result, (at < end)[None, :])
+        tl.store(parts + choice[None, :] * OUTPUTS + band[:, None], result, (sorted_indices < end)[None, :])
         start += CHOICES
 
 
@@ -109,9 +116,11 @@ def sizes(inputs: int, outputs: int) -> dict[str, int]:
 
 # The wrapper shows this call to torch function modes, which record or count the calls of a pass.
 @torch.overrides.wrap_torch_function(lambda x, *others: (x,))
-def _parts(x: Tensor, weights: Tensor, choices: Tensor, bounds: Tensor, matrices: Stacked, gating: Gating) -> Tensor:
+def _launch_kernels(
+    x: Tensor, weights: Tensor, choices: Tensor, bounds: Tensor, matrices: Stacked, gating: Gating
+) -> Tensor:
     gate, up, down = matrices
-    expert_count, intermediate_size, _ = gate[0].shape
+    expert_count, intermediate_size, _ = gate.weights.shape
     rows, k = weights.shape
     hidden_size = x.shape[1]
     activations = x.new_empty((rows * k, intermediate_size))
@@ -135,12 +144,12 @@ class ExpertSum:
         self._matrices = matrices
         self._gating = gating
         codes = matrices[0].weights
-        self._borders = torch.arange(first, first + len(codes) + 1, device=codes.device)
+        self._expert_ids = torch.arange(first, first + len(codes) + 1, device=codes.device)
 
     def __call__(self, x: Tensor, chosen: Tensor, weights: Tensor) -> Tensor:
         experts, choices = chosen.flatten().sort(stable=True)
-        bounds = torch.searchsorted(experts, self._borders)
-        parts: Tensor = _parts(
+        bounds = torch.searchsorted(experts, self._expert_ids)
+        parts: Tensor = _launch_kernels(
             x.contiguous(), weights.float().contiguous(), choices, bounds, self._matrices, self._gating
         )
         return parts.sum(1)

@@ -84,7 +84,7 @@ def test_without_working_kernels_plain_torch_takes_over_and_says_so_once(kernels
 
 
 def test_fp8_is_decoded_in_pieces_and_held_in_bf16(monkeypatch):
-    monkeypatch.setattr(linear, "_PIECE", 1)
+    monkeypatch.setattr(linear, "_DECODE_CHUNK_WEIGHTS", 1)
     codes, scales = cases.fp8(300, 256)
     with FakeCuda() as gpu:
         product = fp8_linear(codes, scales, "cuda", torch.bfloat16)

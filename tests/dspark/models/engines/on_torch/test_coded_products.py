@@ -72,7 +72,7 @@ def test_experts_refuse_other_shapes():
 def threads(request, monkeypatch):
     """Sets the number of threads, in torch's team or in the one for a torch without OpenMP."""
     if request.param == "own":
-        monkeypatch.setattr(openmp, "_openmp", lambda: None)
+        monkeypatch.setattr(openmp, "_find_gomp_parallel", lambda: None)
     yield torch.set_num_threads
     torch.set_num_threads(1)
 
@@ -130,4 +130,4 @@ def test_real_sizes_take_the_compiled_products_on_torchs_threads():
     assert isinstance(bf16_linear(np.zeros((8, 256), np.uint16), "cpu", torch.float32), on_cpu.CodedCpuProduct)
     assert isinstance(fp8_linear(*cases.fp8(8, 1280, 32), "cpu", torch.float32, 32), on_cpu.CodedCpuProduct)
     assert isinstance(CodedExperts(cases.experts(1, 64, 32), 0, LIMIT, "cpu", torch.float32)._sum, on_cpu.ExpertSum)
-    assert bool(openmp._openmp()) == torch.backends.openmp.is_available()
+    assert bool(openmp._find_gomp_parallel()) == torch.backends.openmp.is_available()
