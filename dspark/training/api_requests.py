@@ -52,7 +52,7 @@ _SAMPLING_FIELDS = {
 }
 _TEXT_FIELDS = ("messages", "input", "system", "instructions")
 _WRAPPER_FIELDS = ("body", "params", "request")
-"""Where the batch files of OpenAI and of Anthropic, and the logs of proxies, have the body."""
+"""The fields under which the batch files of OpenAI and Anthropic, and the logs of proxies, have the request's body."""
 _ROUTE_FIELDS = ("url", "path", "endpoint", "route", "uri")
 _API_ROUTE = re.compile(r"^/|/v\d+/")
 _VERSIONED_ROUTE = re.compile(r"(^| )/v\d+/")
@@ -115,7 +115,7 @@ class ApiRequest:
 
 
 def find_request(record: Any, line: int) -> ApiRequest | None:
-    """Return the request that a record holds, or None if it looks like a data set's. Raises ValueError."""
+    """Return the request in a record, or None if the record looks like a data set's conversation. Raises ValueError."""
     if not isinstance(record, dict):
         return None
     wrapper_field = next((name for name in _WRAPPER_FIELDS if isinstance(record.get(name), dict)), None)
@@ -125,8 +125,9 @@ def find_request(record: Any, line: int) -> ApiRequest | None:
         body = record
     else:
         if any(_VERSIONED_ROUTE.search(str(record.get(name))) for name in _ROUTE_FIELDS):
-            _stated_path(record, record)  # for its error, which names the line
+            _stated_path(record, record)  # this raises if the route is no chat API's
         return None
+
     stated_path = _stated_path(record, body)
     path = stated_path or _guess_path(body)
     kept_fields = {
@@ -135,8 +136,8 @@ def find_request(record: Any, line: int) -> ApiRequest | None:
     history_field = "input" if path == RESPONSES else "messages"
     if isinstance(history := kept_fields.get(history_field), list):
         asks_to_continue = path != RESPONSES and body.get("continue_final_message")
-        is_prefill = asks_to_continue or (stated_path == MESSAGES and not _ends_with_call(history))
-        kept_fields[history_field] = history if is_prefill else _without_logged_answer(history)
+        continues_answer = asks_to_continue or (stated_path == MESSAGES and not _ends_with_call(history))
+        kept_fields[history_field] = history if continues_answer else _without_logged_answer(history)
         if path == CHAT and body.get("system"):
             kept_fields["messages"] = [{"role": "system", "content": body["system"]}, *kept_fields["messages"]]
     if path == MESSAGES:
@@ -190,23 +191,23 @@ def _guess_path(body: Mapping[str, Any]) -> str:
 
 
 def _has_openai_tools(body: Mapping[str, Any]) -> bool:
-    has_calls = any(message.get("tool_calls") for message in _objects(body.get("messages")))
-    return has_calls or any("function" in tool for tool in _objects(body.get("tools")))
+    has_calls = any(message.get("tool_calls") for message in _dicts_in(body.get("messages")))
+    return has_calls or any("function" in tool for tool in _dicts_in(body.get("tools")))
 
 
 def _has_anthropic_tools(body: Mapping[str, Any]) -> bool:
-    blocks = (block for message in _objects(body.get("messages")) for block in _objects(message.get("content")))
+    blocks = (block for message in _dicts_in(body.get("messages")) for block in _dicts_in(message.get("content")))
     has_calls = any(block.get("type") in _ANTHROPIC_BLOCKS for block in blocks)
-    return has_calls or any("input_schema" in tool for tool in _objects(body.get("tools")))
+    return has_calls or any("input_schema" in tool for tool in _dicts_in(body.get("tools")))
 
 
-def _objects(items: object) -> Iterator[dict[str, Any]]:
+def _dicts_in(items: object) -> Iterator[dict[str, Any]]:
     """Yield the objects of a list. Nothing has been validated yet, so `items` may be anything."""
     return (item for item in (items if isinstance(items, list) else ()) if isinstance(item, dict))
 
 
 def _ends_with_call(messages: list[Any]) -> bool:
-    blocks = (block for message in _objects(messages[-1:]) for block in _objects(message.get("content")))
+    blocks = (block for message in _dicts_in(messages[-1:]) for block in _dicts_in(message.get("content")))
     return any(block.get("type") == "tool_use" for block in blocks)
 
 

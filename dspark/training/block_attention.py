@@ -1,6 +1,7 @@
-"""Many drafter blocks of known texts in one pass: what training and measurements need, and serving never does.
+"""The attention with which a DSpark drafter is trained: many draft blocks of the same text in one pass.
 
-Every block sees the context rows below its own anchor and its own rows; blocks of one text share the context.
+A *block* is the positions that the drafter computes at once, and begins at an *anchor* token of the text. It attends to
+the text before its anchor (the *context*) and to itself. Serving has one block per request, and does not use this.
 """
 
 from collections.abc import Sequence
@@ -10,10 +11,11 @@ from torch import Tensor
 
 
 class PackedBlockAttention:
-    """Attention of packed blocks (S sequences, A blocks of B rows) over context rows below the anchor and own block.
+    """Attention for several blocks of each sequence, which share that sequence's context.
 
-    Shapes in: q [S, A, B, heads, hd], k and v [S, A, B, kv, hd]. Context keys and values [S, N, kv, hd] per layer.
-    `windows` and `causal` are those of a `DrafterConfig`, whose windows are measured from the anchor.
+    `context` has each layer's keys and values, as [sequences, positions, kv_heads, head_dim]. `anchors` [sequences,
+    blocks] are the blocks' positions. `windows` has each layer's sliding window, measured from the anchor, or 0.
+    `causal` lists the layers in which attention within a block is causal.
     """
 
     def __init__(
@@ -31,25 +33,28 @@ class PackedBlockAttention:
         self._masks = {}
         for window in set(self._windows):
             visible = (distances > 0) & (distances <= window) if window else distances > 0
-            # One mask row per block, broadcast over kv heads and the block's query rows: [S, 1, A, 1, N].
+            # The shape [sequences, 1, blocks, 1, positions] broadcasts over the KV heads and a block's queries.
             self._masks[window] = torch.where(visible, 0.0, -torch.inf)[:, None, :, None, :]
 
     def __call__(self, layer: int, q: Tensor, k: Tensor, v: Tensor) -> Tensor:
+        """Attend with `q`, `k` and `v`, each [sequences, blocks, block size, heads or kv_heads, head_dim]."""
         context_k, context_v = self._context[layer]
-        s, a, b, heads, hd = q.shape
-        kv = k.shape[3]
-        rows = b * (heads // kv)
-        q = q.view(s, a, b, kv, heads // kv, hd).permute(0, 3, 1, 2, 4, 5).reshape(s, kv, a, rows, hd)
-        q = q * hd**-0.5
-        n = context_k.shape[1]
-        far = (q.reshape(s, kv, a * rows, hd) @ context_k.permute(0, 2, 3, 1)).view(s, kv, a, rows, n)
-        near = q @ k.permute(0, 3, 1, 4, 2)
+        batch, blocks, block_size, heads, head_dim = q.shape
+        kv_heads = k.shape[3]
+        group = heads // kv_heads
+        rows = block_size * group  # the query heads of one KV head become rows, so no key is repeated
+        q = q.view(batch, blocks, block_size, kv_heads, group, head_dim).permute(0, 3, 1, 2, 4, 5)
+        q = q.reshape(batch, kv_heads, blocks, rows, head_dim) * head_dim**-0.5
+        length = context_k.shape[1]
+        context_scores = q.reshape(batch, kv_heads, blocks * rows, head_dim) @ context_k.permute(0, 2, 3, 1)
+        context_scores = context_scores.view(batch, kv_heads, blocks, rows, length) + self._masks[self._windows[layer]]
+        block_scores = q @ k.permute(0, 3, 1, 4, 2)
         if layer in self._causal:
-            positions = torch.arange(b, device=q.device)
-            near = near.masked_fill(positions > positions.repeat_interleave(heads // kv)[:, None], -torch.inf)
-        weights = torch.softmax(torch.cat([far + self._masks[self._windows[layer]], near], dim=-1), dim=-1)
-        far, near = torch.split(weights, [n, b], dim=-1)
-        out = (far.reshape(s, kv, a * rows, n) @ context_v.transpose(1, 2)).view(s, kv, a, rows, hd)
-        out = out + near @ v.permute(0, 3, 1, 2, 4)
-        out = out.view(s, kv, a, b, heads // kv, hd).permute(0, 2, 3, 1, 4, 5)
-        return out.reshape(s, a, b, heads * hd)
+            positions = torch.arange(block_size, device=q.device)
+            block_scores = block_scores.masked_fill(positions > positions.repeat_interleave(group)[:, None], -torch.inf)
+        weights = torch.softmax(torch.cat([context_scores, block_scores], dim=-1), dim=-1)
+        context_weights, block_weights = torch.split(weights, [length, block_size], dim=-1)
+        out = context_weights.reshape(batch, kv_heads, blocks * rows, length) @ context_v.transpose(1, 2)
+        out = out.view(batch, kv_heads, blocks, rows, head_dim) + block_weights @ v.permute(0, 3, 1, 2, 4)
+        out = out.view(batch, kv_heads, blocks, block_size, group, head_dim).permute(0, 2, 3, 1, 4, 5)
+        return out.reshape(batch, blocks, block_size, heads * head_dim)

@@ -1,8 +1,8 @@
 """Benchmark prompts about code: requests for new code, and small changes to a given file.
 
-All are model-written after what people send to a coding assistant, before any drafter was tuned or measured on them.
-Benchmarks take them in order, so languages and kinds of change alternate. Keep them as they are: figures that were
-taken at different times can be compared only then.
+All are model-written, to imitate what people send to a coding assistant. They were fixed before any drafter was
+tuned or measured on them. Benchmarks take them in order, so languages and kinds of change alternate. Do not edit them,
+or old and new figures cannot be compared.
 """
 
 from dataclasses import dataclass
@@ -31,7 +31,7 @@ NEW_CODE = (
 
 @dataclass(frozen=True, slots=True)
 class CodeEditTask:
-    """A change that is asked for, and the file, which is also what a client would send as its `prediction`."""
+    """A request to change a file. Clients also send the file as the request's `prediction` (predicted output)."""
 
     request: str
     language: str

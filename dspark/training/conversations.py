@@ -53,7 +53,7 @@ def plain_line_ends(text: str) -> str:
     return text.replace("\r\n", "\n").replace("\r", "\n")
 
 
-def _conversation(record: Any) -> tuple[str, list[Any]]:
+def _find_messages(record: Any) -> tuple[str, list[Any]]:
     """Return a record's top-level system prompt and its list of messages. Raises ValueError."""
     system = ""
     messages = record
@@ -63,12 +63,12 @@ def _conversation(record: Any) -> tuple[str, list[Any]]:
             if null_fields := [name for name in CONVERSATION_FIELDS if name in record]:
                 raise ValueError(f'"{null_fields[0]}" is null: fill it in, or delete this record')
             raise ValueError(f'it has the fields {list(record)[:8]}: give "messages", "input" or "prompt"')
-        system = _text(record.get("system"))
+        system = _content_as_text(record.get("system"))
         messages = record[name]
         if name == "instruction":
-            messages = f"{_text(messages)}\n\n{_text(record.get('input'))}"
+            messages = f"{_content_as_text(messages)}\n\n{_content_as_text(record.get('input'))}"
         elif name == "turns" and isinstance(messages, list):
-            messages = [turn_message for turn in messages for turn_message in _as_messages(turn)]
+            messages = [turn_message for turn in messages for turn_message in _expand_turn(turn)]
     if isinstance(messages, str):
         messages = [message("user", messages)]
     if not isinstance(messages, list):
@@ -76,18 +76,18 @@ def _conversation(record: Any) -> tuple[str, list[Any]]:
     return system, messages
 
 
-def _as_messages(turn: Any) -> list[Any]:
-    """Return an item of DeepSpec's `turns`, which holds only what the user says, with a place for its answer."""
+def _expand_turn(turn: Any) -> list[Any]:
+    """Turn an item of `turns`, DeepSpec's list of user texts, into a user message and an empty answer."""
     return [message("user", turn), message("assistant", "")] if isinstance(turn, str) else [turn]
 
 
 def read_conversation(record: Any, line: int) -> ConversationPrompt:
     """Extract the system prompt and the user's turns from one record. Raises ValueError."""
-    system, messages = _conversation(record)
+    system, messages = _find_messages(record)
     turns: list[str] = []
     is_answered = True
     for item in messages:
-        role = _role(item)
+        role = _read_role(item)
         if role == "tool":
             # The rest follows a call that the target never made.
             return ConversationPrompt(system, tuple(turns), line, is_cut=True)
@@ -96,16 +96,16 @@ def read_conversation(record: Any, line: int) -> ConversationPrompt:
             continue
         if "content" not in item and "value" not in item:
             raise ValueError(f'a message of the {role} has no "content" or "value"')
-        content = _text(item.get("content", item.get("value")))
+        content = _content_as_text(item.get("content", item.get("value")))
         if role == "system":
             system = f"{system}\n\n{content}".strip()
         elif content:
-            turns.append(content if is_answered else f"{turns.pop()}\n\n{content}")
+            turns.append(content if is_answered else f"{turns.pop()}\n\n{content}")  # consecutive messages are one turn
             is_answered = False
     return ConversationPrompt(system, tuple(turns), line)
 
 
-def _role(item: Any) -> str:
+def _read_role(item: Any) -> str:
     if not is_message(item):
         raise ValueError(f'{json.dumps(item)[:40]} is no message: give "role" and "content", or "from" and "value"')
     name = item.get("role", item.get("from"))
@@ -114,7 +114,7 @@ def _role(item: Any) -> str:
     return role
 
 
-def _text(content: Any) -> str:
+def _content_as_text(content: Any) -> str:
     """Return a message's content as plain text. If it has parts, join the text parts."""
     if isinstance(content, list):
         parts = (part.get("text") if isinstance(part, dict) else part for part in content)

@@ -36,7 +36,7 @@ from dspark.training.scripts import Script, ScriptRequest, Scripts, whole_senten
 from dspark.training.served_answers import ServedAnswer, ServedChats
 from dspark.training.shards import AnsweredConversation, TargetTopTokens, likeliest, shard_path, write_shard
 from dspark.training.whole_files import replace_text
-from dspark.training.writing_targets import PackedWriting, TorchWriting
+from dspark.training.writing_targets import PackedCorpusTarget, TorchCorpusTarget
 from dspark_spark.requests.errors import ApiError, ContextOverflowError
 
 _PLACEHOLDER = "\u2603mark\u2603"
@@ -53,7 +53,7 @@ SAVE_EVERY_S = 60.0
 
 @dataclass(frozen=True, slots=True)
 class CorpusSettings:
-    """How the corpus is written. Lengths and counts in tokens; `answer_temperatures` are (temperature, weight).
+    """The settings for generating a corpus. Lengths are in tokens. `answer_temperatures` are (temperature, weight).
 
     `rows` is the batch size. `max_instruction` limits what the target adds to an instruction, and `max_prompt` limits
     everything before an answer. `window_tokens` is the drafter's context window, or None if it reads the whole text.
@@ -92,7 +92,7 @@ class CorpusSettings:
         return min(self.longest_prompt(target) + self.max_answer, target.max_context)
 
     def gap(self, prompt_tokens: int) -> range:
-        """Return the prompt's *gap*: the positions that are outside the drafter's window throughout the answer."""
+        """Return the prompt's *gap*: the positions that the drafter's window excludes, whose taps are not stored."""
         if self.window_tokens is None:
             return range(0)
         window = SlidingDraftWindow.with_opening(self.window_tokens)
@@ -102,7 +102,7 @@ class CorpusSettings:
 
 @dataclass
 class CorpusProgress:
-    """What has been written so far; only `answer_tokens` are trained on, and a sequence is one answer.
+    """The counters in `corpus.json`. Of all `tokens`, only `answer_tokens` are trained on. A sequence is one answer.
 
     `begun` counts scripts, and `under_way` lists the unfinished scripts. `too_long`, `excluded` and `refused` count
     skipped prompts. `cut` counts the answers that hit `max_answer`, and `held_out` the answers kept for evaluation.
@@ -124,14 +124,14 @@ class CorpusProgress:
     def has_reached(self, answer_tokens: int) -> bool:
         """Return whether the corpus holds `answer_tokens`, and an answer to train on.
 
-        Held-out answers come first, and long answers can have all the tokens. At least one answer is always held out.
+        The first answers are held out (at least one), and if they are long, they alone may reach the token count.
         """
         return self.answer_tokens >= answer_tokens and self.sequences > max(1, self.held_out)
 
 
 @dataclass(slots=True)
 class _Job:
-    """A script under way, and the answers that it has had."""
+    """A running script, and its answers so far."""
 
     number: int
     script: Script
@@ -169,14 +169,14 @@ class _Instruction:
 
 @dataclass(slots=True)
 class _Sequence:
-    """A request in a slot of the batch. The last of `tokens` is fed next; the others have `taps`, unless in `gap`."""
+    """A running request. The last of `tokens` is the next input. Each earlier token has `taps`, or None in `gap`."""
 
     job: _Job
     output: ServedAnswer | _Instruction
     tokens: list[int]
     taps: list[Tensor | None]
     gap: range
-    best: list[TargetTopTokens] = field(default_factory=list)
+    top_tokens: list[TargetTopTokens] = field(default_factory=list)
 
 
 def template_parts(tokenizer: ChatTokenizer) -> tuple[list[int], list[int]]:
@@ -197,9 +197,9 @@ def template_parts(tokenizer: ChatTokenizer) -> tuple[list[int], list[int]]:
 
 
 class CorpusWriter:
-    """Writes shards into `directory`. A script ends where its user would say something that is in `excluded`.
+    """Writes shards into `directory`. A script is ended at a user message that is in `excluded`.
 
-    `warn` gets a line for each of the first requests that turn out to have no answer.
+    `warn` gets a message for each of the first few logged requests that are refused.
     Raises UserError when the directory holds a corpus with other taps or prompts.
     """
 
@@ -227,7 +227,9 @@ class CorpusWriter:
             self._instruction_ends.add(template_parts(tokenizer)[1][0])
         self._max_prompt_tokens = settings.longest_prompt(model.config)
         sizes = (settings.rows, settings.longest_text(model.config), settings.tap_layers)
-        self._target = PackedWriting(model, *sizes) if isinstance(model, PackedTarget) else TorchWriting(model, *sizes)
+        self._target = (
+            PackedCorpusTarget(model, *sizes) if isinstance(model, PackedTarget) else TorchCorpusTarget(model, *sizes)
+        )
         self.progress = read_progress(directory)
         self._interrupted_scripts = list(self.progress.under_way)
         self._sequences: dict[int, _Sequence] = {}
@@ -241,7 +243,7 @@ class CorpusWriter:
         self._report: Callable[[CorpusProgress], None] = _report_nothing
 
     def run(self, answer_tokens: int, report: Callable[[CorpusProgress], None]) -> None:
-        """Write until the corpus holds `answer_tokens`. Conversations under way go on at the next call."""
+        """Write until the corpus holds `answer_tokens`. Unfinished conversations continue at the next call."""
         self._directory.mkdir(mode=0o700, parents=True, exist_ok=True)  # its shards hold the prompts
         saved_at = time.monotonic()
         self._report = report
@@ -249,10 +251,8 @@ class CorpusWriter:
             started = time.process_time()
             self._step()
             self.progress.cpu_seconds += time.process_time() - started
-            if (
-                len(self._unsaved_answers) >= self._settings.sequences_per_shard
-                or time.monotonic() - saved_at > SAVE_EVERY_S
-            ):
+            is_shard_full = len(self._unsaved_answers) >= self._settings.sequences_per_shard
+            if is_shard_full or time.monotonic() - saved_at > SAVE_EVERY_S:
                 self.save()
                 saved_at = time.monotonic()
             report(self.progress)
@@ -260,7 +260,7 @@ class CorpusWriter:
         self.save()
 
     def save(self) -> None:
-        """Put the finished conversations on disk. A shard counts once `corpus.json` does."""
+        """Write the finished conversations as a shard. It is part of the corpus only once `corpus.json` counts it."""
         if not self._unsaved_answers:
             return
         write_shard(shard_path(self._directory, self.progress.shards), self._unsaved_answers, self._hidden_size)
@@ -290,14 +290,14 @@ class CorpusWriter:
         sampled_tokens = _sample(logits, top_tokens.ids[:, 0], temperatures, [row.job.random.random() for row in rows])
         for slot, (row, token) in enumerate(zip(rows, sampled_tokens, strict=True)):
             row.taps.append(taps[slot].clone())  # a view would keep the taps of all slots alive
-            row.best.append(TargetTopTokens(top_tokens.ids[slot], top_tokens.probabilities[slot]))
+            row.top_tokens.append(TargetTopTokens(top_tokens.ids[slot], top_tokens.probabilities[slot]))
             try:
                 row.tokens.append(token if slot in failures else row.output.commit(token))
             except GrammarError as error:
                 failures[slot] = error
             if slot in failures:
                 self._count_refusal(row.job, failures[slot])
-                self._failed_attempts[self._first_use(row.job.number)] += 1
+                self._failed_attempts[self._first_script_of_prompt(row.job.number)] += 1
                 self._finish_job(row.job)
                 self._begin_script(slot)
             elif row.output.is_finished:
@@ -306,7 +306,7 @@ class CorpusWriter:
     def _end_request(self, slot: int, row: _Sequence) -> None:
         job = row.job
         if isinstance(row.output, ServedAnswer):
-            top_tokens = TargetTopTokens(*(torch.stack(part) for part in zip(*row.best, strict=True)))
+            top_tokens = TargetTopTokens(*(torch.stack(part) for part in zip(*row.top_tokens, strict=True)))
             held_out = self._scripts.is_held_out(job.number)
             taps = torch.stack([tap for tap in row.taps if tap is not None])
             job.answers.append(AnsweredConversation(row.tokens, taps, top_tokens, job.temperature, held_out, row.gap))
@@ -318,7 +318,7 @@ class CorpusWriter:
     def _is_repeat(self, number: int) -> bool:
         return self._scripts.distinct is not None and number >= self._scripts.distinct
 
-    def _first_use(self, number: int) -> int:
+    def _first_script_of_prompt(self, number: int) -> int:
         """Return the number of the first script with the same prompt."""
         return number % self._scripts.distinct if self._scripts.distinct else number
 
@@ -336,7 +336,7 @@ class CorpusWriter:
             # A greedy answer to a prompt that comes again would be the same answer.
             temperature = 1.0 if self._is_repeat(number) else random.choices(temperatures, weights)[0]
             job = _Job(number, self._scripts.script(number, random), random, temperature)
-            if self._failed_attempts[self._first_use(number)] >= _MAX_FAILED_ATTEMPTS:
+            if self._failed_attempts[self._first_script_of_prompt(number)] >= _MAX_FAILED_ATTEMPTS:
                 self._finish_job(job)
             elif self._next_request(slot, job, None):
                 return
@@ -364,7 +364,7 @@ class CorpusWriter:
     def _finish_job(self, job: _Job) -> None:
         if job.answers:
             self._unanswered_scripts = 0
-            del self._failed_attempts[self._first_use(job.number)]
+            del self._failed_attempts[self._first_script_of_prompt(job.number)]
         else:
             self._unanswered_scripts += 1
         self._unsaved_answers += job.answers
@@ -451,38 +451,39 @@ def _report_nothing(progress: CorpusProgress) -> None:
     pass
 
 
-def _stored(directory: Path) -> dict[str, Any]:
+def _read_corpus_json(directory: Path) -> dict[str, Any]:
     file = directory / "corpus.json"
     return dict(json.loads(file.read_text("utf-8"))) if file.is_file() else {}
 
 
 def read_progress(directory: Path) -> CorpusProgress:
-    """Progress of the shards in `directory` (zeros when there are none)."""
-    return CorpusProgress(**_stored(directory).get("progress", {}))
+    """Return the progress of the corpus in `directory`, which is all zeros if there is none."""
+    return CorpusProgress(**_read_corpus_json(directory).get("progress", {}))
 
 
 def stored_settings(directory: Path) -> dict[str, Any]:
     """Return the fields of `CorpusSettings` that the corpus in `directory` has stored, if there is one."""
-    return dict(_stored(directory).get("settings", {}))
+    return dict(_read_corpus_json(directory).get("settings", {}))
 
 
 def stored_digest(directory: Path) -> str:
     """Return the digest of the prompts of the corpus in `directory`. It is empty without a file of prompts."""
-    return str(_stored(directory).get("prompts", ""))
+    return str(_read_corpus_json(directory).get("prompts", ""))
 
 
 def stored_taps(directory: Path) -> tuple[int, ...] | None:
-    """The layers whose taps the shards in `directory` hold; None when there are no shards."""
-    stored = _stored(directory)
+    """Return the layers whose taps the corpus in `directory` holds, or None if there is no corpus."""
+    stored = _read_corpus_json(directory)
     return tuple(stored["settings"]["tap_layers"]) if stored else None
 
 
 def check_prompts(directory: Path, scripts: Scripts) -> None:
     """Raise UserError if the corpus in `directory` was begun with other prompts."""
-    stored = _stored(directory)
+    stored = _read_corpus_json(directory)
     if stored and (digest := stored.get("prompts", "")) != scripts.digest:
-        changed = "other prompts (the file, --max-prompt or --seed has changed)"
-        began = "no --prompts" if not digest else changed if scripts.digest else "--prompts"
+        began = "other prompts (the file, --max-prompt or --seed has changed)" if scripts.digest else "--prompts"
+        if not digest:
+            began = "no --prompts"
         raise UserError(
             f"{directory} was begun with {began}: go on as it began, "
             f"or use another --output with --initial {directory.parent / 'checkpoint'}"

@@ -3,7 +3,7 @@
 The prompts come from the user's file or are model-written. Either source is a `Scripts`, which yields the requests of
 each conversation. The *window* is the number of context tokens that the drafter attends to.
 
-A limit that the user leaves out suits the model and the prompts. A resumed run keeps the limit that it began with,
+A limit's default depends on the model and the prompts. A resumed run keeps the limit that it began with,
 so that a release with other defaults continues the same corpus.
 """
 
@@ -54,8 +54,8 @@ def plan_corpus(
     directory = options.output / "corpus"
     stored_fields = stored_settings(directory)
     template_kwargs = _choose_template_kwargs(options, stored_fields)
-    models_defaults = _choose_models_defaults(options, stored_fields)
-    chats = ServedChats(tokenizer, source.config, template_kwargs, models_defaults)
+    generation_defaults = _choose_generation_defaults(options, stored_fields)
+    chats = ServedChats(tokenizer, source.config, template_kwargs, generation_defaults)
     default_prompt_tokens = MODEL_WRITTEN_PROMPT_TOKENS if options.prompts is None else FILE_PROMPT_TOKENS
     settings = CorpusSettings(
         tap_layers=drafter.target_layer_ids,
@@ -66,7 +66,7 @@ def plan_corpus(
         answer_temperatures=((0.0, options.greedy_share), (1.0, 1 - options.greedy_share)),
         window_tokens=stored_fields.get("window_tokens") if stored_fields else _window_tokens(options, drafter),
         template_kwargs=template_kwargs,
-        generation_config=models_defaults,
+        generation_config=generation_defaults,
     )
     # A run of an earlier release has no window, and needs a window if the user has raised its limits.
     if settings.window_tokens is None and settings.longest_text(source.config) > MAX_WINDOW_TOKENS:
@@ -84,7 +84,7 @@ def plan_corpus(
 
 
 def _choose_template_kwargs(options: TrainOptions, stored_fields: Mapping[str, Any]) -> str:
-    """Return the template's switches, which a resumed run keeps. Raises UserError if the user asks for others."""
+    """Return the chat template's kwargs, which a resumed run keeps. Raises UserError if the user gives others."""
     requested_kwargs = options.default_chat_template_kwargs
     if not stored_fields:
         return requested_kwargs
@@ -97,7 +97,7 @@ def _choose_template_kwargs(options: TrainOptions, stored_fields: Mapping[str, A
     return original_kwargs
 
 
-def _choose_models_defaults(options: TrainOptions, stored_fields: Mapping[str, Any]) -> dict[str, object]:
+def _choose_generation_defaults(options: TrainOptions, stored_fields: Mapping[str, Any]) -> dict[str, object]:
     """Return the target's default penalties and length limit, which a resumed run keeps. `--max-answer` wins."""
     config = stored_fields.get("generation_config", {}) if stored_fields else generation_config(AUTO, options.target)
     defaults: dict[str, object] = {}

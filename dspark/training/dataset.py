@@ -102,13 +102,13 @@ class Corpus:
 
         The ids in `always` are included however rare they are. `size` must not exceed the target's vocabulary.
         """
-        token_counts = self._answer_counts(max([size, *(i + 1 for i in always)]))
+        token_counts = self._count_answer_tokens(max([size, *(i + 1 for i in always)]))
         token_counts[torch.tensor(list(always), dtype=torch.int64)] = token_counts.sum() + 1
         return token_counts.topk(size).indices.sort().values
 
     def coverage(self, draft_ids: Tensor) -> float:
-        """Share of the answer tokens that the draft vocabulary holds."""
-        counts = self._answer_counts(int(draft_ids.max()) + 1)
+        """Return the fraction of the answer tokens that are in the draft vocabulary."""
+        counts = self._count_answer_tokens(int(draft_ids.max()) + 1)
         return float(counts[draft_ids].sum() / counts.sum())
 
     def answer_temperatures(self) -> list[tuple[float, float]]:
@@ -116,9 +116,9 @@ class Corpus:
         counts = Counter(round(sequence.temperature, 3) for sequence in self.training)
         return [(temperature, count / len(self.training)) for temperature, count in sorted(counts.items())]
 
-    def _answer_counts(self, at_least: int) -> Tensor:
+    def _count_answer_tokens(self, min_length: int) -> Tensor:
         answers = torch.cat([sequence.tokens[sequence.answer_start :] for sequence in self.training]).long()
-        return torch.bincount(answers, minlength=at_least)
+        return torch.bincount(answers, minlength=min_length)
 
     def expected_counts(self, vocab_size: int) -> Tensor:
         """Return each token's summed probability in the training answers, which is far less noisy than its count."""
@@ -138,7 +138,7 @@ def _choose_window(sequence: ShardSequence, generator: torch.Generator) -> tuple
 
     The window slides during a long answer, just as when served. A window's chance grows with its anchor count.
     """
-    # An anchor is a committed token whose successor is an answer token; the turn's last token is the first.
+    # An anchor is a token that an answer token follows, so the first anchor is the prompt's last token.
     anchors = range(sequence.answer_start - 1, sequence.positions)
     window = sequence.window
     if window is None or sequence.positions <= window.size:

@@ -24,7 +24,7 @@ from dspark.models.shapes import HEAD, target_shapes
 from dspark.training import shortlist
 from dspark.training.corpus import PREFILL_CHUNK_TOKENS, CorpusSettings
 from dspark.training.first_weights import active_mlp_width
-from dspark.training.shards import BEST, SCALE_EVERY
+from dspark.training.shards import BEST, VALUES_PER_SCALE
 from dspark.training.trainer import STEP_BLOCKS, STEP_SEQUENCES, TrainSettings
 
 SHARE_OF_PEAK = 0.6
@@ -39,11 +39,11 @@ KV_CACHE_SHARE = 0.8
 """The share of the memory beside the target's weights that the KV cache may take."""
 PROCESS_BYTES = 500e6
 REMEDY = "give fewer --rows, --layers or --draft-vocab, a shorter --max-prompt or --max-answer, or --rounds 1"
-LAYER_S = 22 * 8e-6
+LAYER_LAUNCH_S = 22 * 8e-6
 """The host's time to launch one layer of the target on a GPU: about 22 kernels of 8 microseconds."""
 TOKENS_PER_PROMPT = 80
 """The answer tokens for each prefill, which takes a forward pass of its own."""
-STEP_TRAFFIC = 80
+STEP_BYTES_PER_WEIGHT = 80
 """Bytes that a step reads and writes for each weight: bf16 copy, gradient, clipping, Adam and the average."""
 HOST_BYTES_PER_S = 3e9
 """The rate at which the host moves taps between the corpus and the device."""
@@ -99,7 +99,7 @@ def measured_speed(target: DecoderConfig, device: str) -> MatmulSpeed:
     return MatmulSpeed(operations, 2 * embedding.nbytes / best_seconds(embedding.neg_))
 
 
-def _count(shapes: Mapping[str, tuple[int, ...]]) -> int:
+def _count_parameters(shapes: Mapping[str, tuple[int, ...]]) -> int:
     return sum(map(math.prod, shapes.values()))
 
 
@@ -110,16 +110,16 @@ def _state_bytes(target: DecoderConfig) -> int:
 
 def _loaded_bytes(target: DecoderConfig, positions: int) -> int:
     """Return the bytes of the target's weights in bf16, and of a KV cache for `positions` tokens."""
-    return 2 * _count(target_shapes(target)) + 4 * positions * target.key_elements_per_token
+    return 2 * _count_parameters(target_shapes(target)) + 4 * positions * target.key_elements_per_token
 
 
 @dataclass(frozen=True, slots=True)
 class RemainingTrainingWork:
     """The work that a run has left: `tokens` to write in batches of `rows`, and `blocks` to train on.
 
-    `length` is the longest conversation's tokens. With `in_turns`, the target stays loaded while the drafter trains.
-    `old` is the previous target of a transferred drafter, which reads the corpus once. `window` is the drafter's
-    context window. The prompts of a file have `prompt_tokens` on average, of which `shared_tokens` are computed once.
+    `length` is the longest conversation's tokens, and `window` the drafter's context window. `old_target` is the
+    previous target of a transferred drafter, which reads the corpus once (`transfer.py`). The prompts of a file have
+    `prompt_tokens` on average, of which `shared_tokens` are computed only once.
     """
 
     target: DecoderConfig
@@ -128,8 +128,8 @@ class RemainingTrainingWork:
     blocks: int
     rows: int
     length: int
-    in_turns: bool = False
-    old: DecoderConfig | None = None
+    target_stays_loaded: bool = False
+    old_target: DecoderConfig | None = None
     window: int | None = None
     prompt_tokens: float = 0
     shared_tokens: float = 0
@@ -163,7 +163,7 @@ class RemainingTrainingWork:
         return max(1, min(self.rows, int(KV_CACHE_SHARE * (free_bytes - weight_bytes) / row_bytes)))
 
     def gpu_memory(self, *, surely: bool = False) -> int:
-        """Return the peak VRAM in bytes for the longest conversations, or with `surely` without any activations."""
+        """Return the peak VRAM in bytes for the longest conversations, or with `surely` a lower bound on it."""
         drafter = self.drafter
         writing_bytes = self.gpu_writing_memory(surely=surely)
         frozen_parameters = (drafter.vocab_size + drafter.draft_vocab_size) * drafter.hidden_size
@@ -172,33 +172,29 @@ class RemainingTrainingWork:
         if not surely:
             training_bytes += self._step_bytes()
         fitting_bytes = 0
-        if self.old is not None:
+        if self.old_target is not None:
             sum_bytes = 4 * drafter.tap_width * (drafter.tap_width + 2 * drafter.hidden_size + 2 * self.length)
-            fitting_bytes = _loaded_bytes(self.old, self.length)
+            fitting_bytes = _loaded_bytes(self.old_target, self.length)
             if not surely:
-                fitting_bytes += sum_bytes + self._prompt_bytes(self.old, self.length)
-        return (
-            max(writing_bytes + training_bytes, writing_bytes + fitting_bytes)
-            if self.in_turns
-            else max(writing_bytes, training_bytes, fitting_bytes)
-        )
+                fitting_bytes += sum_bytes + self._prefill_activation_bytes(self.old_target, self.length)
+        if self.target_stays_loaded:
+            return writing_bytes + max(training_bytes, fitting_bytes)
+        return max(writing_bytes, training_bytes, fitting_bytes)
 
     def gpu_writing_memory(self, *, surely: bool = False) -> int:
         """Return the writing phase's peak VRAM in bytes, or with `surely` only its weights and caches."""
-        prefill_bytes = self._prompt_bytes(self.target, min(self.length, PREFILL_CHUNK_TOKENS))
+        if not self.tokens:
+            return 0
+        prefill_bytes = self._prefill_activation_bytes(self.target, min(self.length, PREFILL_CHUNK_TOKENS))
         activation_bytes = 0 if surely else max(prefill_bytes, 18 * self.rows * self.target.vocab_size)
         rope_bytes = 0 if surely else 8 * self.target.head_dim * self.length  # RoPE's sines and cosines
         state_bytes = self.rows * _state_bytes(self.target)
-        return (
-            _loaded_bytes(self.target, self.rows * self.length) + state_bytes + activation_bytes + rope_bytes
-            if self.tokens
-            else 0
-        )
+        return _loaded_bytes(self.target, self.rows * self.length) + state_bytes + activation_bytes + rope_bytes
 
     def _trained_parameters(self) -> int:
-        return _count({name: shape for name, shape in drafter_shapes(self.drafter).items() if name != HEAD})
+        return _count_parameters({name: shape for name, shape in drafter_shapes(self.drafter).items() if name != HEAD})
 
-    def _prompt_bytes(self, model: DecoderConfig, chunk_tokens: int) -> int:
+    def _prefill_activation_bytes(self, model: DecoderConfig, chunk_tokens: int) -> int:
         """Return the activation memory of a prefill's last chunk: MLP, residual stream, taps and mask."""
         bytes_per_token = 10 * active_mlp_width(model) + 16 * model.hidden_size + 4 * self.drafter.tap_width
         return chunk_tokens * (bytes_per_token + self.length * (4 + 2 * model.heads // model.kv_heads))
@@ -222,7 +218,7 @@ class RemainingTrainingWork:
         return (
             STEP_BLOCKS * drafter.block_size * draft_bytes
             + context_rows * context_token_bytes
-            + 2 * _count(drafter_shapes(drafter))
+            + 2 * _count_parameters(drafter_shapes(drafter))
         )
 
     def _arithmetic_s(self, speed: MatmulSpeed, context_rows: int) -> tuple[float, float]:
@@ -232,10 +228,11 @@ class RemainingTrainingWork:
         """
         drafter = self.drafter
         rate = speed.operations_per_s * SHARE_OF_PEAK
-        # The Markov head's embedding is a lookup, and the output heads compute only the tokens that `shortlist`
-        # samples.
+        # The Markov head's embedding is only a lookup, and the output heads compute only `shortlist.SIZE` tokens.
         shortlisted_drafter = replace(drafter, draft_vocab_size=min(drafter.draft_vocab_size, shortlist.SIZE))
-        block_parameters = _count(drafter_shapes(shortlisted_drafter)) - drafter.vocab_size * drafter.markov_rank
+        block_parameters = (
+            _count_parameters(drafter_shapes(shortlisted_drafter)) - drafter.vocab_size * drafter.markov_rank
+        )
         context_parameters = drafter.hidden_size * (
             drafter.tap_width + 2 * drafter.layers * drafter.kv_heads * drafter.head_dim
         )
@@ -244,12 +241,16 @@ class RemainingTrainingWork:
         training_operations = (
             6 * self.blocks * (mean_rows * block_parameters + context_rows * context_parameters / STEP_BLOCKS)
         )
-        writing_operations = self.tokens * self._computed_per_answer_token * 2 * _count(target_shapes(self.target))
+        writing_operations = (
+            self.tokens * self._computed_per_answer_token * 2 * _count_parameters(target_shapes(self.target))
+        )
         return writing_operations / rate, training_operations / rate
 
     def _disk_bytes(self) -> float:
-        bytes_per_token = self._stored_per_answer_token * self.drafter.tap_width * (1 + 2 / SCALE_EVERY) + 6 * BEST
-        return self.tokens * bytes_per_token + (34 * _count(drafter_shapes(self.drafter)) if self.blocks else 0)
+        bytes_per_token = self._stored_per_answer_token * self.drafter.tap_width * (1 + 2 / VALUES_PER_SCALE) + 6 * BEST
+        return self.tokens * bytes_per_token + (
+            34 * _count_parameters(drafter_shapes(self.drafter)) if self.blocks else 0
+        )
 
     def on_cpu(self, speed: MatmulSpeed, target_bytes: int) -> TrainingEstimate:
         """Estimate a run on a CPU, where the loaded target takes `target_bytes`."""
@@ -270,9 +271,9 @@ class RemainingTrainingWork:
             * (6 * drafter.draft_vocab_size + 10 * drafter.layers * drafter.intermediate_size)
         )
         training_bytes = 4 * (
-            5 * _count(drafter_shapes(drafter)) + target.vocab_size * target.hidden_size + step_numbers
+            5 * _count_parameters(drafter_shapes(drafter)) + target.vocab_size * target.hidden_size + step_numbers
         )
-        peak_bytes = writing_bytes + training_bytes if self.in_turns else max(writing_bytes, training_bytes)
+        peak_bytes = writing_bytes + training_bytes if self.target_stays_loaded else max(writing_bytes, training_bytes)
         return TrainingEstimate(*self._arithmetic_s(speed, 0), PROCESS_BYTES + peak_bytes, self._disk_bytes())
 
     def on_gpu(self, speed: MatmulSpeed) -> TrainingEstimate:
@@ -284,10 +285,10 @@ class RemainingTrainingWork:
         # With few rows a pass waits for the weights or for the host, whichever is slower, and not for arithmetic.
         passes = self.tokens * (COMPUTED_PER_ANSWER_TOKEN / self.rows + 1 / TOKENS_PER_PROMPT)
         pass_s = max(
-            _loaded_bytes(target, self.rows * CONVERSATION_TOKENS) / speed.bytes_per_s, target.layers * LAYER_S
+            _loaded_bytes(target, self.rows * CONVERSATION_TOKENS) / speed.bytes_per_s, target.layers * LAYER_LAUNCH_S
         )
         traffic_s = (
-            STEP_TRAFFIC * self._trained_parameters() / speed.bytes_per_s
+            STEP_BYTES_PER_WEIGHT * self._trained_parameters() / speed.bytes_per_s
             + context_rows * drafter.tap_width / HOST_BYTES_PER_S
         )
         # The host rounds the taps to 8 bits.

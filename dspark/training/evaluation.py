@@ -20,8 +20,7 @@ from dspark.training.losses import TeacherLabels, block_losses
 from dspark.training.shards import ShardSequence
 
 MAX_SEQUENCES = 144
-AT_ONCE = 12
-"""The number of sequences in a batch."""
+BATCH_SEQUENCES = 12
 ANCHORS = 32
 """The number of blocks that are sampled from each sequence."""
 
@@ -29,21 +28,21 @@ ANCHORS = 32
 @torch.no_grad()
 def evaluate(
     held_out: Sequence[ShardSequence],
-    block: int,
-    drafted: Callable[[TrainingBatch], tuple[Tensor, Tensor | None, TeacherLabels]],
+    block_size: int,
+    run_drafter: Callable[[TrainingBatch], tuple[Tensor, Tensor | None, TeacherLabels]],
     device: torch.device | str = "cpu",
 ) -> dict[str, Any]:
     """Return the held-out figures.
 
-    `block` is the number of drafts in a block. `drafted` runs the drafter on a batch, and returns its logits
+    `block_size` is the number of drafts in a block. `run_drafter` runs the drafter on a batch, and returns its logits
     [blocks, drafts, draft vocabulary], its confidence logits [blocks, drafts], and the labels.
     """
     generator = torch.Generator().manual_seed(1234)
-    tallies = {"t1": torch.zeros(2, block), "t0": torch.zeros(2, block)}
-    bins = torch.zeros(3, 10)
-    for start in range(0, min(len(held_out), MAX_SEQUENCES), AT_ONCE):
-        batch = make_batch(held_out[start : start + AT_ONCE], ANCHORS, block, generator, device)
-        logits, confidence, teacher_labels = drafted(batch)
+    tallies = {"t1": torch.zeros(2, block_size), "t0": torch.zeros(2, block_size)}
+    bins = torch.zeros(3, 10)  # for each bin: the number of drafts, their summed confidence and their summed acceptance
+    for start in range(0, min(len(held_out), MAX_SEQUENCES), BATCH_SEQUENCES):
+        batch = make_batch(held_out[start : start + BATCH_SEQUENCES], ANCHORS, block_size, generator, device)
+        logits, confidence, teacher_labels = run_drafter(batch)
         acceptance = block_losses(logits, confidence, teacher_labels).acceptance.cpu()
         hits = (logits.argmax(dim=-1) == teacher_labels.labels).float().cpu()
         valid = teacher_labels.valid.cpu()

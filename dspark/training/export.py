@@ -37,7 +37,7 @@ def write_checkpoint(
     compact: bool = False,
     phrases: Phrases | None = None,
 ) -> int:
-    """Write the checkpoint; returns the bytes of its weights and phrases. `weights` may hold more than is written.
+    """Write the checkpoint, and return the bytes of its weights and phrases. Unneeded `weights` are skipped.
 
     `draft_ids` are the target's ids of the draft vocabulary, and `card` is the model card's Markdown.
     `own_embedding` writes the embedding too, for a drafter that does not share the target's.

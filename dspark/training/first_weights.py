@@ -22,8 +22,8 @@ from dspark.models.files.target_source import TargetSource
 from dspark.models.shapes import EMBED, HEAD, target_shapes
 from dspark.training.options import TrainOptions
 
-QK_NORM = 1.5
-"""The first weight of the norms of queries and keys, where the target has none to copy."""
+INITIAL_QK_NORM_WEIGHT = 1.5
+"""The initial weight of the norms of queries and keys, if the target has none to copy."""
 OUTPUT_GAIN = 4.0
 """The size of a random layer's outputs, as a multiple of the embedding's.
 
@@ -132,7 +132,7 @@ def _with_blank_layers(
     weights: dict[str, Tensor] = {}
     for name, shape in drafter_shapes(config).items():
         if name.endswith("norm.weight"):
-            weights[name] = torch.full(shape, QK_NORM if _is_qk_norm(name) else 1.0)
+            weights[name] = torch.full(shape, INITIAL_QK_NORM_WEIGHT if _is_qk_norm(name) else 1.0)
         else:
             weights[name] = torch.zeros(shape)
     if _FINAL_NORM in target_tensors:

@@ -5,7 +5,7 @@
 - `self`: prompts that the target wrote itself, like the drafter's training prompts. They are every complete
   prompt of the held-out part of its training corpus, in order.
 - `people`: model-written imitations of chat questions, despite the name. They are another distribution, and harder.
-- `code` and `edit`: see `code_prompts`.
+- `code` and `edit`: requests for new code, and for changes to a file (`code_prompts.py`).
 - `foreign` and `thoughts`: model-written questions in other languages, and for reasoning.
 """
 

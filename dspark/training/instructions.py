@@ -56,20 +56,21 @@ class ModelWritten:
         system_messages = (
             [message("system", random.choice(SEEDS["system"]))] if random.random() < SYSTEM_PROBABILITY else []
         )
-        messages = yield from self._turn(system_messages, kind, random)
+        messages = yield from self._ask(system_messages, kind, random)
         first_answer = messages[-1]["content"]
         if kind == "given_text":
-            messages = yield from self._turn(system_messages, "on_text", random, first_answer)
+            messages = yield from self._ask(system_messages, "on_text", random, first_answer)
         elif kind == "given_code" and (code := _CODE.search(first_answer)):
-            messages = yield from self._turn(
+            messages = yield from self._ask(
                 system_messages, "on_code", random, code[0].removesuffix("```").rstrip() + "\n```"
             )
         while random.random() < FOLLOW_UP_PROBABILITY:
-            messages = yield from self._turn(messages, "code_follow_up" if "code" in kind else "follow_up", random)
+            messages = yield from self._ask(messages, "code_follow_up" if "code" in kind else "follow_up", random)
 
-    def _turn(
+    def _ask(
         self, history: Messages, kind: str, random: Random, text: str = ""
     ) -> Generator[ScriptRequest, str, Messages]:
+        """Yield the requests for one user message of this `kind`, and return the history with it and its answer."""
         form = random.choice(SEEDS[kind])
         instruction = filled(form.removesuffix(OPEN_FORM_SUFFIX), random, text, self._seeds)
         if form.endswith(OPEN_FORM_SUFFIX):
@@ -82,14 +83,14 @@ class ModelWritten:
 def filled(form: str, random: Random, text: str = "", seeds: Mapping[str, list[str]] = SEEDS) -> str:
     """Fill a form's fields with random `seeds`. `{text}` becomes `text`, and `{typos}` a mistyped copy of it."""
 
-    def value(field: re.Match[str]) -> str:
+    def fill_field(field: re.Match[str]) -> str:
         if field[1] == "text":
             return text
         if field[1] == "typos":
             return _with_typos(text, random)
         return filled(random.choice(seeds[field[1]]), random, seeds=seeds)
 
-    return _FIELD.sub(value, form)
+    return _FIELD.sub(fill_field, form)
 
 
 def _with_typos(text: str, random: Random) -> str:

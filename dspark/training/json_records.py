@@ -1,7 +1,7 @@
-"""Finds the records of a JSON or JSON Lines text, each with its line.
+"""Parses a prompt file in JSON or JSON Lines into its *records* (top-level values or list items), with line numbers.
 
-A text that is valid throughout may be laid out in any way. In any other text, each line stands alone, so that a broken
-line costs only itself.
+A text that is valid throughout may have any layout. Otherwise each line is parsed alone, so that a broken line does not
+affect the others.
 """
 
 import json
@@ -11,15 +11,15 @@ from dataclasses import dataclass
 from typing import Any
 
 BAD_BYTE = "\0"
-"""What stands in a text for a byte that is no UTF-8. JSON allows this character nowhere."""
+"""The caller's replacement for a byte that is not UTF-8. JSON allows this character nowhere, so its record fails."""
 _SPACE = re.compile(r"\s*")
-_RECORDS_OVER_LINES = re.compile(r'\A\s*\[[ \t]*\n|^\{[ \t]*\n[ \t]+"', re.MULTILINE)
+_INDENTED_JSON = re.compile(r'\A\s*\[[ \t]*\n|^\{[ \t]*\n[ \t]+"', re.MULTILINE)
 """The opening of an indented list or record, whose single lines are no records."""
 
 
 @dataclass(frozen=True, slots=True)
 class BrokenRecord:
-    """What stands for a record that is no valid JSON."""
+    """The placeholder for a record that is not valid JSON."""
 
     problem: str
 
@@ -29,7 +29,7 @@ def read_records(text: str) -> Iterator[tuple[int, Any]]:
 
     Raises JSONDecodeError if indented JSON is broken, since nothing shows where its next record begins.
     """
-    if _RECORDS_OVER_LINES.search(text) or _is_valid(text):
+    if _INDENTED_JSON.search(text) or _is_valid(text):
         yield from read_valid_records(text)
         return
     for number, line in enumerate(text.split("\n"), 1):
@@ -82,9 +82,7 @@ def _with_lines(text: str, located_records: Iterator[tuple[int, Any]]) -> Iterat
 def _find_records(text: str) -> Iterator[tuple[int, Any]]:
     position = _skip_space(text, 0)
     while position < len(text):
-        if text[position] == "[" and not is_message(
-            _decode_value(text, _skip_space(text, position + 1), or_end=True)[0]
-        ):
+        if text[position] == "[" and not _starts_with_message(text, position):
             position = yield from _find_items(text, position)
         else:
             record, next_position = _decode_value(text, position)
@@ -92,8 +90,13 @@ def _find_records(text: str) -> Iterator[tuple[int, Any]]:
             position = next_position
 
 
+def _starts_with_message(text: str, list_start: int) -> bool:
+    first_item = _skip_space(text, list_start + 1)
+    return not text.startswith("]", first_item) and is_message(_decode_value(text, first_item)[0])
+
+
 def _find_items(text: str, start: int) -> Generator[tuple[int, Any], None, int]:
-    """Yield the items of the list at `start` with their positions, which `json` does not tell. Return what follows."""
+    """Yield the items of the list at `start` with their positions, which `json` does not tell. Return its end."""
     position = _skip_space(text, start + 1)
     while not text.startswith("]", position):
         record, next_position = _decode_value(text, position)
@@ -119,10 +122,8 @@ def _parse_integer(digits: str) -> int | float:
 _DECODER = json.JSONDecoder(parse_int=_parse_integer)
 
 
-def _decode_value(text: str, position: int, *, or_end: bool = False) -> tuple[Any, int]:
-    """Return the value at `position`, and where the next thing starts."""
-    if or_end and text.startswith("]", position):
-        return None, position
+def _decode_value(text: str, position: int) -> tuple[Any, int]:
+    """Return the value at `position`, and the position after it and any whitespace."""
     try:
         value, end = _DECODER.raw_decode(text, position)
     except RecursionError:

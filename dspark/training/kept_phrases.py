@@ -1,7 +1,8 @@
-"""Decides which phrases a tuned drafter keeps of the drafter that it started from.
+"""Decides which phrases a fine-tuned drafter inherits from its `--initial` checkpoint.
 
-The phrases that ship with dspark are public, and are kept by default. Any others may be answers to somebody's private
-prompts, so they are kept only with `--phrases`. A run appends its own answers, so shipped ones are always at the start.
+*Phrases* are a text of the target's answers that is stored with a drafter, for n-gram lookup. The phrases that ship
+with dspark are public, and are kept by default. Others may be answers to private prompts, and are kept only with
+`--phrases`. A run appends its own answers, so shipped phrases are always at the start.
 """
 
 from collections.abc import Callable
@@ -19,20 +20,20 @@ def choose(initial: DrafterCheckpoint | None, wanted: bool | None, say: Callable
     """Return the phrases to keep. `wanted` is True for `--phrases`, False for `--no-phrases`, and else None."""
     if initial is None or wanted is False:
         return None
-    found = phrases.read(initial.directory, initial.config.vocab_size)
-    if found is None or wanted:
-        return found
-    shipped = _find_shipped_start(found)
-    if shipped is None or len(shipped.corpus) < len(found.corpus):
+    initial_phrases = phrases.read(initial.directory, initial.config.vocab_size)
+    if initial_phrases is None or wanted:
+        return initial_phrases
+    shipped = _find_shipped_start(initial_phrases)
+    if shipped is None or len(shipped.corpus) < len(initial_phrases.corpus):
         say("--initial has phrases that do not ship with dspark and may be private: only --phrases keeps them")
     return shipped
 
 
-def _find_shipped_start(found: Phrases) -> Phrases | None:
+def _find_shipped_start(initial_phrases: Phrases) -> Phrases | None:
     """Return the shipped phrases with which these begin, if there are any."""
     for directory in SHIPPED.values():
         shipped = phrases.read(directory, drafter_config.read(directory).vocab_size)
-        if shipped is not None and np.array_equal(shipped.corpus, found.corpus[: len(shipped.corpus)]):
+        if shipped is not None and np.array_equal(shipped.corpus, initial_phrases.corpus[: len(shipped.corpus)]):
             return shipped
     return None
 

@@ -26,8 +26,8 @@ from torch.nn import functional as F
 
 CE_WEIGHT_GREEDY = 0.3
 LK_DECAY = 3.0
-MIN_PASSED = 0.15
-"""The share of their weight that positions keep after a rejected draft, since a better drafter will reach some."""
+MIN_SURVIVAL_FACTOR = 0.15
+"""The share of their weight that rows keep after a rejected draft, since a better drafter will reach some."""
 DESCRIPTION = (
     f"LK (no KL at the end), with {CE_WEIGHT_GREEDY:g} CE on greedy answers; BCE(confidence); rows weighted by survival"
 )
@@ -50,7 +50,7 @@ class TeacherLabels:
 
 @dataclass(frozen=True, slots=True)
 class BlockLosses:
-    """loss is a scalar with a gradient; acceptance [N, B] is detached."""
+    """The scalar `loss` of a batch, and the detached `acceptance` [N, B] of each draft."""
 
     loss: Tensor
     acceptance: Tensor
@@ -58,8 +58,8 @@ class BlockLosses:
 
 def position_weights(valid: Tensor, accepted: Tensor) -> Tensor:
     """Return loss weights [N, B] that sum to one, given each `valid` draft's probability of being `accepted`."""
-    pass_factors = MIN_PASSED + (1 - MIN_PASSED) * accepted[:, :-1]
-    weights = valid * F.pad(pass_factors.cumprod(dim=1), (1, 0), value=1.0)
+    survival_factors = MIN_SURVIVAL_FACTOR + (1 - MIN_SURVIVAL_FACTOR) * accepted[:, :-1]
+    weights = valid * F.pad(survival_factors.cumprod(dim=1), (1, 0), value=1.0)
     return weights / weights.sum().clamp(min=1e-9)
 
 

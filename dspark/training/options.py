@@ -1,4 +1,4 @@
-"""The options of a training run."""
+"""The options of `dspark train`, which generates a *corpus* of the target's answers and trains a drafter on it."""
 
 from dataclasses import dataclass
 from pathlib import Path
@@ -8,19 +8,19 @@ from dspark.models.engines.packed import quantize
 
 @dataclass(frozen=True, slots=True)
 class TrainOptions:
-    """What the command line asked for. `taps` is a comma-separated list, or empty for the default spread."""
+    """The parsed command line. Each field is the option of the same name, which `dspark train --help` describes."""
 
     output: Path
     target: str
-    tokens: int
-    blocks: int
+    tokens: int  # the answer tokens to generate
+    blocks: int  # the training examples, each of which is the drafts after one position
     layers: int
-    taps: str
-    block: int
-    rank: int
+    taps: str  # the target's layers that the drafter reads, separated by commas, or "" for the default
+    block: int  # the drafts of a round
+    rank: int  # of the Markov head, the drafter's low-rank logit bias
     draft_vocab: int
     learning_rate: float
-    rows: int
+    rows: int  # the batch size for generating answers
     seed: int
     greedy_share: float = 0.6
     """The share of answers that are written at temperature 0. The others have temperature 1."""
@@ -38,11 +38,11 @@ class TrainOptions:
     """The limits in tokens. None leaves each to `corpus_plan`."""
     default_chat_template_kwargs: str = "{}"
     rounds: int = 1
-    """The number of times that writing and training alternate."""
+    """The number of times that generating and training alternate."""
     renew_vocab: bool = False
     """Whether to choose a new draft vocabulary for `initial` (see `vocabulary`)."""
     excluded: tuple[str, ...] = ()
     """The prompts whose near-duplicates must not be answered."""
     device: str = "cpu"
     phrases: bool | None = None
-    """Whether to store phrases. None stores them only for model-written prompts, which are nobody's secret."""
+    """Whether to store the answers with the drafter, for n-gram lookup. None does so only without `prompts`."""

@@ -5,7 +5,7 @@ corrects their logits in the drafter's output. A candidate is *unlisted* if the 
 comes from the training answers, and the MLP is fitted on the held-out answers. On answers that are in the text, a match
 would always be right, and the MLP would learn to trust it blindly.
 
-The MLP is fitted for two *modes*: 0 is greedy decoding, and 1 is sampling. A *row* is one drafted position.
+The MLP is fitted for two *modes*, greedy decoding and sampling. A *row* is one drafted position.
 """
 
 from array import array
@@ -26,20 +26,20 @@ from dspark.training.dataset import TrainingBatch, make_batch
 from dspark.training.losses import TeacherLabels
 from dspark.training.shards import ShardSequence
 
-Drafted = Callable[[TrainingBatch], tuple[Tensor, Tensor | None, TeacherLabels]]
+_RunDrafter = Callable[[TrainingBatch], tuple[Tensor, Tensor | None, TeacherLabels]]
 
-REPEAT = 8
+REPEAT_CONTEXT_TOKENS = 8
 """A token is left out of the text if it and so many tokens before it repeat, as in a loop or a quotation."""
 MAX_ANSWERS = 400
 ANCHORS = 96
 """The number of positions in each answer from which a block of drafts is made."""
-PAST_A_MISS = 0.25
+CONTINUE_AFTER_MISS_PROBABILITY = 0.25
 """The probability that a position counts although the network missed the previous draft, as phrases may fix it."""
 MIN_ROWS = 1000
 """The minimum number of positions that each mode needs for a fit."""
 VALIDATE_EVERY = 5
 """The interval of the answers that are left out of the fit, to validate it."""
-OTHERS = 8
+OTHER_TOKENS = 8
 """The number of the target's likeliest tokens that count in a row's acceptance, besides the candidates."""
 STEPS = 800
 STEP_ROWS = 256
@@ -51,6 +51,7 @@ GREEDY_POWER = 0.6
 The loss approximates that by a sharper softmax, and by a power of the label's probability. The logarithm of that
 probability would be dominated by hopeless positions.
 """
+_GREEDY_MODE = 0  # sampling is mode 1
 # These are indices into a candidate's features.
 _IS_UNLISTED = 2
 _MATCH = 3
@@ -78,8 +79,8 @@ class FittedPhrases:
         return f"from {nearly_greedy} at T = 0, and from {sampled} at T = 1"
 
 
-class _Rows(NamedTuple):
-    """Positions of blocks. Columns are the candidates, then OTHERS; logits are relative to the network's best.
+class _DraftRows(NamedTuple):
+    """N drafted positions. A row's columns are its candidates, then `OTHER_TOKENS`. The drafter's best logit is 0.
 
     `features` is [N, MAX_CANDIDATES, FEATURES]. `logits`, the target's `probabilities` and `label_mask` are [N,
     columns], and an empty column has the logit -inf. `rest` [N, 2] is the log-sum-exp of all other logits, sharpened
@@ -94,8 +95,8 @@ class _Rows(NamedTuple):
     greedy: Tensor
     answer: Tensor
 
-    def at(self, rows: Tensor) -> _Rows:
-        return _Rows(*(part[rows] for part in self))
+    def at(self, rows: Tensor) -> _DraftRows:
+        return _DraftRows(*(part[rows] for part in self))
 
 
 def corpus_text(answers: Sequence[ShardSequence], max_tokens: int = served.MAX_TOKENS) -> NDArray[np.int32]:
@@ -105,7 +106,7 @@ def corpus_text(answers: Sequence[ShardSequence], max_tokens: int = served.MAX_T
         tokens = answer.tokens.tolist()
         seen_ngrams = set()
         for position, token in enumerate(tokens):
-            ngram = tuple(tokens[max(0, position - REPEAT) : position + 1])
+            ngram = tuple(tokens[max(0, position - REPEAT_CONTEXT_TOKENS) : position + 1])
             if position >= answer.answer_start and ngram not in seen_ngrams:
                 text.append(token)
             elif text and text[-1] != BREAK:
@@ -119,60 +120,60 @@ def corpus_text(answers: Sequence[ShardSequence], max_tokens: int = served.MAX_T
 def fit(
     text: NDArray[np.int32],
     held_out: Sequence[ShardSequence],
-    drafted: Drafted,
+    run_drafter: _RunDrafter,
     draft_ids: Tensor,
     config: BlockSizes,
 ) -> FittedPhrases | None:
     """Fit the perceptron for `text`, or return None if too few answers are held out.
 
-    `drafted` runs the drafter on a batch, and returns its logits, its confidence logits and the labels.
+    `run_drafter` runs the drafter on a batch, and returns its logits, its confidence logits and the labels.
     `draft_ids` are the target's ids of the draft vocabulary.
     """
     generator = torch.Generator().manual_seed(1)
     input_weight = torch.randn(FEATURES, HIDDEN, generator=generator) / FEATURES**0.5
-    weights = [input_weight, torch.zeros(OUTPUTS, HIDDEN), torch.zeros(2)]
-    index = PhraseIndex(_phrases(text, weights), draft_ids.numpy(), config.vocab_size)
-    parts = _all_rows(index, held_out[:MAX_ANSWERS], drafted, draft_ids, config.block_size, generator)
-    rows = _Rows(*map(torch.cat, zip(*parts, strict=True)))
+    weights = [input_weight, torch.zeros(OUTPUTS, HIDDEN), torch.zeros(2)]  # the fields of `Phrases` after its text
+    index = PhraseIndex(_build_phrases(text, weights), draft_ids.numpy(), config.vocab_size)
+    parts = _collect_rows(index, held_out[:MAX_ANSWERS], run_drafter, draft_ids, config.block_size, generator)
+    rows = _DraftRows(*map(torch.cat, zip(*parts, strict=True)))
     fitting = []
     validation = []
-    for mode in (rows.greedy, ~rows.greedy):
-        row_indices = (mode if mode.any() else ~mode).nonzero()[:, 0]  # answers of one mode only serve the other too
+    for is_in_mode in (rows.greedy, ~rows.greedy):
+        row_indices = (is_in_mode if is_in_mode.any() else ~is_in_mode).nonzero()[:, 0]  # an empty mode uses the other
         validation_mask = torch.unique(rows.answer[row_indices], return_inverse=True)[1] % VALIDATE_EVERY == 0
         fitting.append(row_indices[~validation_mask])
         validation.append(rows.at(row_indices[validation_mask]))
     if min(map(len, fitting)) < MIN_ROWS:
         return None
-    weights = _trained(rows, fitting, weights, generator)
+    weights = _train_perceptron(rows, fitting, weights, generator)
     baseline_acceptance = [
-        _mean_accepted(part, _repetition_biases(part, mode), mode) for mode, part in enumerate(validation)
+        _mean_acceptance(part, _repetition_biases(part, mode), mode) for mode, part in enumerate(validation)
     ]
     phrase_acceptance = [
-        _mean_accepted(part, _perceptron(part, *weights[:2])[..., mode], mode) for mode, part in enumerate(validation)
+        _mean_acceptance(part, _perceptron(part, *weights[:2])[..., mode], mode) for mode, part in enumerate(validation)
     ]
-    return FittedPhrases(_phrases(text, weights), baseline_acceptance, phrase_acceptance)
+    return FittedPhrases(_build_phrases(text, weights), baseline_acceptance, phrase_acceptance)
 
 
-def _phrases(text: NDArray[np.int32], weights: Sequence[Tensor]) -> Phrases:
+def _build_phrases(text: NDArray[np.int32], weights: Sequence[Tensor]) -> Phrases:
     return Phrases(text, *(weight.numpy() for weight in weights))
 
 
-def _all_rows(
+def _collect_rows(
     index: PhraseIndex,
     answers: Sequence[ShardSequence],
-    drafted: Drafted,
+    run_drafter: _RunDrafter,
     draft_ids: Tensor,
     block: int,
     generator: torch.Generator,
-) -> Iterator[_Rows]:
+) -> Iterator[_DraftRows]:
     for number, answer in enumerate(answers):
         batch = make_batch([answer], min(ANCHORS, answer.positions - answer.answer_start + 1), block, generator)
         with torch.no_grad():
-            logits, confidence_logits, teacher_labels = drafted(batch)
+            logits, confidence_logits, teacher_labels = run_drafter(batch)
         logits = logits.float().cpu()
         confidence_logits = torch.zeros(logits.shape[:2]) if confidence_logits is None else confidence_logits.cpu()
         is_passed = logits.argmax(-1) == teacher_labels.labels.cpu()
-        is_passed |= torch.rand(is_passed.shape, generator=generator) < PAST_A_MISS
+        is_passed |= torch.rand(is_passed.shape, generator=generator) < CONTINUE_AFTER_MISS_PROBABILITY
         is_counted = batch.valid[0] & F.pad(is_passed.cummin(1).values[:, :-1], (1, 0), value=True)
         text = array("q", answer.tokens.tolist())
         anchors = (batch.anchors[0] + batch.dropped[0]).tolist()
@@ -189,23 +190,23 @@ def _all_rows(
         ]
         teacher = batch.teacher_ids[0][is_counted], batch.teacher_probabilities[0][is_counted]
         origin = torch.full((len(row_candidates),), answer.temperature == 0), torch.full((len(row_candidates),), number)
-        yield _Rows(*_columns(row_candidates, logits[is_counted], *teacher, draft_ids), *origin)
+        yield _DraftRows(*_build_columns(row_candidates, logits[is_counted], *teacher, draft_ids), *origin)
 
 
-def _columns(
+def _build_columns(
     row_candidates: Sequence[served.PhraseCandidates],
     logits: Tensor,
     top_ids: Tensor,
     probabilities: Tensor,
     draft_ids: Tensor,
 ) -> tuple[Tensor, Tensor, Tensor, Tensor, Tensor]:
-    """Return the first five fields of `_Rows`. `top_ids` holds the target's likeliest tokens, in descending order."""
+    """Return the first five fields of `_DraftRows`. `top_ids` are the target's likeliest tokens, best first."""
     tokens = np.full((len(row_candidates), MAX_CANDIDATES), -1)
     features = np.zeros((len(row_candidates), MAX_CANDIDATES, FEATURES), np.float16)
     for row, candidates in enumerate(row_candidates):
         tokens[row, : len(candidates.tokens)], features[row, : len(candidates.tokens)] = candidates[:2]
     candidate_ids = torch.from_numpy(tokens)
-    other_ids = top_ids[:, :OTHERS]
+    other_ids = top_ids[:, :OTHER_TOKENS]
     is_other = torch.isin(other_ids, draft_ids) & (other_ids[:, :, None] != candidate_ids[:, None]).all(-1)
     columns = torch.cat([candidate_ids, other_ids.where(is_other, -1)], dim=1)
     draft_indices = torch.searchsorted(draft_ids, columns).clamp(max=len(draft_ids) - 1)
@@ -228,15 +229,15 @@ def _columns(
     )
 
 
-def _perceptron(rows: _Rows, input_weight: Tensor, output_weight: Tensor) -> Tensor:
+def _perceptron(rows: _DraftRows, input_weight: Tensor, output_weight: Tensor) -> Tensor:
     return (rows.features.float() @ input_weight).relu() @ output_weight.T
 
 
-def _corrected(rows: _Rows, changes: Tensor) -> Tensor:
+def _correct_logits(rows: _DraftRows, changes: Tensor) -> Tensor:
     return rows.logits + F.pad(changes, (0, rows.logits.shape[1] - MAX_CANDIDATES))
 
 
-def _repetition_biases(rows: _Rows, mode: int) -> Tensor:
+def _repetition_biases(rows: _DraftRows, mode: int) -> Tensor:
     """Return the repetition bias that `BlockDrafter` applies without phrases, as changes of the candidates' logits."""
     features = rows.features.float()
     bias = (served.GREEDY_REPETITION_BIAS, served.SAMPLED_REPETITION_BIAS)[mode]
@@ -248,49 +249,51 @@ def _repetition_biases(rows: _Rows, mode: int) -> Tensor:
     return biases.where(features[..., _IS_UNLISTED] == 0, torch.where(match_lengths == max_match_length, 100.0, -100.0))
 
 
-def _leads(logits: Tensor) -> tuple[Tensor, Tensor]:
+def _find_best_candidates(logits: Tensor) -> tuple[Tensor, Tensor]:
     """Return the index of each row's best candidate, and its logit's lead over the second best."""
     values, places = logits[:, :MAX_CANDIDATES].topk(2)
     return places[:, 0], (values[:, 0] - values[:, 1]).clamp(max=-served.MIN_RELATIVE_LOGIT)
 
 
-def _overlap(rows: _Rows, logits: Tensor) -> Tensor:
+def _sampling_acceptance(rows: _DraftRows, logits: Tensor) -> Tensor:
     drafts = torch.cat([logits, rows.rest[:, 1:]], dim=1).softmax(1)[:, :-1]
     return torch.minimum(drafts, rows.probabilities).sum(1)
 
 
-def _accepted(rows: _Rows, logits: Tensor, mode: int) -> Tensor:
+def _acceptance(rows: _DraftRows, logits: Tensor, mode: int) -> Tensor:
     """Return each draft's probability of acceptance, if a worker drafts from these corrected logits."""
-    winners, leads = _leads(logits)
+    winners, leads = _find_best_candidates(logits)
     row_indices = torch.arange(len(logits))
-    if mode == 0:
+    if mode == _GREEDY_MODE:
         return rows.label_mask[row_indices, logits.argmax(1)].float()
     is_unlisted = F.pad(rows.features[..., _IS_UNLISTED] > 0, (0, logits.shape[1] - MAX_CANDIDATES))
     is_forced = is_unlisted[row_indices, winners] & (leads > served.MARGINS[mode])
     return rows.probabilities[row_indices, winners].where(
-        is_forced, _overlap(rows, logits.masked_fill(is_unlisted, -torch.inf))
+        is_forced, _sampling_acceptance(rows, logits.masked_fill(is_unlisted, -torch.inf))
     )
 
 
-def _mean_accepted(rows: _Rows, changes: Tensor, mode: int) -> float:
-    return float(_accepted(rows, _corrected(rows, changes), mode).mean())
+def _mean_acceptance(rows: _DraftRows, changes: Tensor, mode: int) -> float:
+    return float(_acceptance(rows, _correct_logits(rows, changes), mode).mean())
 
 
-def _loss(rows: _Rows, mode: int, input_weight: Tensor, output_weight: Tensor, lead_weights: Tensor) -> Tensor:
+def _loss(rows: _DraftRows, mode: int, input_weight: Tensor, output_weight: Tensor, lead_weights: Tensor) -> Tensor:
     outputs = _perceptron(rows, input_weight, output_weight)
-    logits = _corrected(rows, outputs[..., mode])
-    if mode == 0:
+    logits = _correct_logits(rows, outputs[..., mode])
+    if mode == _GREEDY_MODE:
         drafts = torch.cat([GREEDY_SHARPNESS * logits, rows.rest[:, :1]], dim=1).softmax(1)[:, :-1]
         draft_losses = -((drafts * rows.label_mask).sum(1) + 1e-6).pow(GREEDY_POWER) / GREEDY_POWER
     else:
-        draft_losses = -_overlap(rows, logits)
-    winners, lead = _leads(logits.detach())
+        draft_losses = -_sampling_acceptance(rows, logits)
+    winners, lead = _find_best_candidates(logits.detach())
     confidence_logits = outputs[torch.arange(len(logits)), winners, 2 + mode] + lead_weights[mode] * lead.log1p()
-    accepted = _accepted(rows, logits.detach(), mode).clamp(max=1)
+    accepted = _acceptance(rows, logits.detach(), mode).clamp(max=1)
     return draft_losses.mean() + 0.2 * F.binary_cross_entropy_with_logits(confidence_logits, accepted)
 
 
-def _trained(rows: _Rows, modes: Sequence[Tensor], weights: list[Tensor], generator: torch.Generator) -> list[Tensor]:
+def _train_perceptron(
+    rows: _DraftRows, modes: Sequence[Tensor], weights: list[Tensor], generator: torch.Generator
+) -> list[Tensor]:
     """Train the perceptron. `modes` holds the indices of the greedy rows and the indices of the sampled rows."""
     weights = [weight.clone().requires_grad_() for weight in weights]
     optimiser = torch.optim.AdamW(weights, LEARNING_RATE, weight_decay=0.05)

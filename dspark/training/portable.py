@@ -1,11 +1,11 @@
-"""Exports a trained drafter for other engines, which need its hidden size to equal the target's.
+"""Exports a trained drafter for other engines, and pads its hidden size to the target's, as they require.
 
 A GGUF, for llama.cpp, keeps the draft vocabulary. A directory, for vLLM and DeepSpec's evaluator, gets the embedding
 and the whole vocabulary.
 
 The padding changes no draft. New features are zeros, and the norm weights are rescaled to make up for them. The *Markov
-head* is the drafter's low-rank logit bias, given the previous token. It gets one more rank, which adds `NEVER` to the
-logits of the tokens outside the draft vocabulary.
+head* is the drafter's low-rank logit bias, given the previous token. It gets one more rank, which adds `BANNED_LOGIT`
+to the logits of the tokens outside the draft vocabulary.
 """
 
 import math
@@ -29,7 +29,7 @@ from dspark.targets.outline import TargetOutline
 from dspark.training import gguf_export
 from dspark.training.export import write_checkpoint
 
-NEVER = -1e4
+BANNED_LOGIT = -1e4
 _MARKOV_IN = "markov_head.markov_w1.weight"
 _MARKOV_OUT = "markov_head.markov_w2.weight"
 _CONFIDENCE = "confidence_head.proj.weight"
@@ -107,7 +107,7 @@ def _write_directory(stored: StoredDrafter, weights: dict[str, Tensor], source: 
     weights = _widened_weights(weights, original_config, config)
     if is_reduced:
         weights[_MARKOV_IN][:, -1] = 1
-        weights[_MARKOV_OUT][:, -1] = torch.full((original_config.vocab_size,), NEVER).index_fill(0, ids, 0)
+        weights[_MARKOV_OUT][:, -1] = torch.full((original_config.vocab_size,), BANNED_LOGIT).index_fill(0, ids, 0)
     card = (
         f"# DSpark drafter for {source.name}\n\nWritten by `dspark export` for vLLM and DeepSpec.\n\n"
         "llama.cpp's converter would drop its LM head. For llama.cpp, export the checkpoint to a name that ends in "

@@ -16,7 +16,7 @@ from dspark.models.text.tokenizer import ChatTemplateError, ChatTokenizer
 from dspark.training.api_requests import ApiRequest
 from dspark.training.conversations import ConversationPrompt, message, read_conversation
 from dspark.training.request_file import Entry, read_records_as_in_0_8, read_request_file
-from dspark.training.scripts import HOLD_EVERY, Script, ScriptRequest, is_held_out
+from dspark.training.scripts import HOLD_OUT_EVERY, Script, ScriptRequest, is_held_out
 from dspark.training.served_answers import ServedChats
 from dspark.training.usable_prompts import UsablePrompts
 
@@ -105,7 +105,7 @@ def read_prompt_file(
     # Held-out entries come early, so that the held-out set is soon fixed and a run's figures can be compared.
     held_out = set()
     for number, entry in enumerate(usable.held_out):
-        index = min(number * HOLD_EVERY, len(entries))
+        index = min(number * HOLD_OUT_EVERY, len(entries))
         entries.insert(index, entry)
         held_out.add(index)
     summary = f"{len(entries):,} of {file.record_count:,} prompts are used{file.findings.describe_counts()}"

@@ -1,4 +1,7 @@
-"""The training report: one HTML page with its plots inside, and the curve's figures as CSV."""
+"""Writes a drafter's training report as one HTML page with plots, and its learning curve as CSV.
+
+`log` has an entry for each evaluation, with the keys that `evaluation.py` describes. `t0` is greedy, and `t1` sampled.
+"""
 
 import csv
 import html
@@ -20,7 +23,7 @@ _COST_COLUMNS = ("step", "core_hours", "answer_tokens", "held_out")
 
 
 def write_curve(path: Path, log: Sequence[dict[str, Any]]) -> None:
-    """Write the training curve as CSV, with a line for each evaluation. Entries of 0.1.0 know only their step."""
+    """Write the training curve as CSV, with a line for each evaluation. Logs of dspark 0.1.0 lack some columns."""
     text = io.StringIO()
     table = csv.writer(text, lineterminator="\n")
     table.writerow(
@@ -43,23 +46,23 @@ def write_report(path: Path, log: Sequence[dict[str, Any]], config: DrafterConfi
     last_entry = log[-1]
     tokens_per_step_keys = {name: f"tokens_per_step_{mode}" for name, mode in _MODES.items()}
     figures = {
-        "Loss": _lines([entry for entry in log if "loss" in entry], {"training loss": "loss"}, "loss"),
-        "Tokens per step, held out": _lines(log, tokens_per_step_keys, "tokens per step"),
+        "Loss": _plot_curves([entry for entry in log if "loss" in entry], {"training loss": "loss"}, "loss"),
+        "Tokens per step, held out": _plot_curves(log, tokens_per_step_keys, "tokens per step"),
         "Acceptance per position, held out": _plot_acceptance_by_position(last_entry),
         "Confidence against acceptance, held out": _plot_calibration(last_entry),
     }
     sections = [(title, plots.inline(axes.figure, title)) for title, axes in figures.items()]
     sections.append(("Configuration", f"<pre>{html.escape(json.dumps(config.to_json(), indent=1))}</pre>"))
     rows = [
-        [name, *(f"{value:.3f}" for value in (*last_entry[f"accept_{t}"], last_entry[tokens_per_step_keys[name]]))]
-        for name, t in _MODES.items()
+        [name, *(f"{value:.3f}" for value in (*last_entry[f"accept_{mode}"], last_entry[tokens_per_step_keys[name]]))]
+        for name, mode in _MODES.items()
     ]
     table = tables.as_html([["position", *range(1, len(last_entry["accept_t1"]) + 1), "tokens per step"], *rows])
     replace_text(path, tables.html_page("DSpark drafter: training report", _INTRO_HTML + table, sections))
     return path
 
 
-def _lines(log: Sequence[dict[str, Any]], series: dict[str, str], label: str) -> Any:
+def _plot_curves(log: Sequence[dict[str, Any]], series: dict[str, str], label: str) -> Any:
     axes = plots.new_figure(8, 3.2).subplots()
     x_key = "core_hours" if all("core_hours" in entry for entry in log) else "step"
     for name, key in series.items():

@@ -1,7 +1,7 @@
 """Reads a file of requests, for `dspark train --prompts` and `dspark bench spec --requests`.
 
 A record is either a logged request, which is answered once and as the server would, or a data set's conversation, of
-which the target answers every turn. A bad record costs only itself, and is reported by its line.
+which the target answers every turn. A bad record is skipped, and reported with its line.
 
 Which requests are held out depends on the file's content alone. A benchmark can therefore measure any drafter that was
 trained on the file, with whatever options, on requests that it has not seen.
@@ -30,8 +30,8 @@ REPEATED = "repeated"
 READ_AS_TEXT = "read as plain conversations, because the server refuses them as requests"
 CUT_AT_TOOL = "cut at a tool message"
 
-_JSON_FILES = (".json", ".jsonl", ".ndjson")
-_OTHER_FILES = (".csv", ".tsv", ".xlsx", ".parquet", ".arrow", ".gz", ".zst", ".zip")
+_JSON_SUFFIXES = (".json", ".jsonl", ".ndjson")
+_UNSUPPORTED_SUFFIXES = (".csv", ".tsv", ".xlsx", ".parquet", ".arrow", ".gz", ".zst", ".zip")
 _JSON_START = re.compile(r'\s*(\{\s*"|\[\s*[{\["])')
 _RECORD_FIELD = re.compile(rf'"({"|".join((*CONVERSATION_FIELDS, "input", "role", "from"))})"\s*:')
 _ESCAPED_BYTE = re.compile("[\udc80-\udcff]")
@@ -79,7 +79,7 @@ class RequestFile:
 
 
 @dataclass(frozen=True, slots=True)
-class _Reading:
+class _ParsedEntries:
     """The distinct entries of some records, each with its question, in the order of their digests."""
 
     entries: list[tuple[Entry, QuestionDigests]]
@@ -113,20 +113,20 @@ def read_request_file(path: Path, option: str) -> RequestFile:
     """Read the file that `option` names. Raises UserError if it cannot be read at all."""
     text, encoding_error = _read_text(path, option)
     try:
-        reading = _read_entries(read_records(text)) if _is_json(path, text) else _read_log(text)
+        parsed = _read_entries(read_records(text)) if _is_json(path, text) else _read_log(text)
     except json.JSONDecodeError as error:
         raise _refusal(path, option, error) from None
-    if encoding_error and not (reading and reading.entries):
+    if encoding_error and not (parsed and parsed.entries):
         raise encoding_error
-    reading = reading or _read_plain_text(text)
-    held_indices, warning = choose_held_out([question for _, question in reading.entries])
+    parsed = parsed or _read_plain_text(text)
+    held_indices, warning = choose_held_out([question for _, question in parsed.entries])
     if warning:
-        reading.findings.warnings.append(warning)
+        parsed.findings.warnings.append(warning)
     return RequestFile(
-        held_out=[entry for index, (entry, _) in enumerate(reading.entries) if index in held_indices],
-        others=[entry for index, (entry, _) in enumerate(reading.entries) if index not in held_indices],
-        record_count=reading.record_count,
-        findings=reading.findings,
+        held_out=[entry for index, (entry, _) in enumerate(parsed.entries) if index in held_indices],
+        others=[entry for index, (entry, _) in enumerate(parsed.entries) if index not in held_indices],
+        record_count=parsed.record_count,
+        findings=parsed.findings,
     )
 
 
@@ -143,7 +143,7 @@ def read_records_as_in_0_8(path: Path, option: str) -> Iterator[tuple[int, Any]]
 
 def _read_text(path: Path, option: str) -> tuple[str, UserError | None]:
     """Return the file's text. If it is not all UTF-8, the text has BAD_BYTE there, and comes with that error."""
-    if path.suffix.lower() in _OTHER_FILES:
+    if path.suffix.lower() in _UNSUPPORTED_SUFFIXES:
         raise UserError(f"{option} {path}: {path.suffix} is not read: save it as lines of text, JSON or JSON Lines")
     try:
         raw = path.read_bytes()
@@ -157,7 +157,7 @@ def _read_text(path: Path, option: str) -> tuple[str, UserError | None]:
 
 
 def _is_json(path: Path, text: str) -> bool:
-    return path.suffix.lower() in _JSON_FILES or _JSON_START.match(text) is not None
+    return path.suffix.lower() in _JSON_SUFFIXES or _JSON_START.match(text) is not None
 
 
 def _refusal(path: Path, option: str, error: json.JSONDecodeError) -> UserError:
@@ -168,29 +168,29 @@ def _split_lines(text: str) -> Iterator[tuple[int, str]]:
     return ((number, line) for number, line in enumerate(text.split("\n"), 1) if line.strip())
 
 
-def _read_log(text: str) -> _Reading | None:
+def _read_log(text: str) -> _ParsedEntries | None:
     """Read JSON Lines that begin with something else, such as a banner. Return None if most lines are no records."""
     if not _RECORD_FIELD.search(text):
         return None
     try:
-        reading = _read_entries(read_records(text))
+        parsed = _read_entries(read_records(text))
     except json.JSONDecodeError:
         return None
-    unreadable_count = reading.findings.counts[UNREADABLE]
-    return reading if len(reading.entries) >= 2 and unreadable_count <= reading.record_count / 2 else None
+    unreadable_count = parsed.findings.counts[UNREADABLE]
+    return parsed if len(parsed.entries) >= 2 and unreadable_count <= parsed.record_count / 2 else None
 
 
-def _read_plain_text(text: str) -> _Reading:
-    reading = _read_entries(_split_lines(text))
+def _read_plain_text(text: str) -> _ParsedEntries:
+    parsed = _read_entries(_split_lines(text))
     if record_lines := [number for number, line in _split_lines(text) if _RECORD_FIELD.search(line)]:
-        reading.findings.warnings.append(
+        parsed.findings.warnings.append(
             f"each line is read as a user's text, though {len(record_lines):,} seem to hold JSON records "
             f"(first in line {record_lines[0]}): to read those, save each alone on a line of a .jsonl file"
         )
-    return reading
+    return parsed
 
 
-def _read_entries(records: Iterable[tuple[int, Any]]) -> _Reading:
+def _read_entries(records: Iterable[tuple[int, Any]]) -> _ParsedEntries:
     findings = RequestFileFindings()
     entries: dict[tuple[bytes, tuple[str, ...]], tuple[Entry, QuestionDigests]] = {}
     record_count = 0
@@ -205,7 +205,7 @@ def _read_entries(records: Iterable[tuple[int, Any]]) -> _Reading:
         else:
             entries[key] = entry_and_question
     # The order of the digests is random, and the same in every run.
-    return _Reading([entries[key] for key in sorted(entries)], record_count, findings)
+    return _ParsedEntries([entries[key] for key in sorted(entries)], record_count, findings)
 
 
 def _read_entry(record: Any, line: int, findings: RequestFileFindings) -> tuple[Entry, QuestionDigests] | None:

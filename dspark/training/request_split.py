@@ -2,9 +2,9 @@
 
 A log has many requests of one conversation, each repeating the last. Splitting them would inflate the held-out figures.
 
-A request is known by its text alone, so its API, its options and the spelling of its JSON do not count. Requests with
-the same first turn form a conversation. Where too many share it, as the tasks of an agent may, their next turn divides
-them, and so on. Of one long conversation, this leaves the last turns.
+A request is identified by its text alone, whatever its API, its options and the spelling of its JSON. Requests with the
+same first turn form a conversation. If too many share that turn, as an agent's tasks may, they are grouped by their
+next turn, and so on. If the file is one long conversation, its last turns are thus held out.
 
 Invariant: no other request repeats or continues a held-out request, unless no other choice is left.
 """
@@ -17,9 +17,9 @@ from dataclasses import dataclass
 from itertools import groupby
 from typing import Any
 
-from dspark.training.scripts import HOLD_BELOW, HOLD_EVERY
+from dspark.training.scripts import HOLD_OUT_BELOW, HOLD_OUT_EVERY
 
-MAX_HELD_OUT = HOLD_BELOW // HOLD_EVERY
+MAX_HELD_OUT = HOLD_OUT_BELOW // HOLD_OUT_EVERY
 _MAX_HELD_OUT_SHARE = 0.2
 """How much of a file may be held out so that conversations stay whole."""
 _DIGEST_BYTES = 8
@@ -55,18 +55,18 @@ class QuestionDigests:
 
 @dataclass(frozen=True, slots=True)
 class _Group:
-    """Requests that are held out together or not at all. With `is_part`, other requests have the same first turn."""
+    """Requests that are held out together or not at all. A partial conversation shares its first turn with others."""
 
     digest: bytes
     indices: list[int]
-    is_part: bool
+    is_partial_conversation: bool
 
 
 def choose_held_out(questions: Sequence[QuestionDigests]) -> tuple[set[int], str | None]:
     """Return the indices of the held-out questions, and a warning if they are no whole conversations."""
     if len(questions) < 2:
         return set(range(len(questions))), None
-    wanted_count = min(MAX_HELD_OUT, math.ceil(len(questions) / HOLD_EVERY))
+    wanted_count = min(MAX_HELD_OUT, math.ceil(len(questions) / HOLD_OUT_EVERY))
     max_count = min(MAX_HELD_OUT, max(wanted_count, int(len(questions) * _MAX_HELD_OUT_SHARE)))
     # The order of the digests is random, and the same in every run.
     groups = sorted(_find_groups(questions, max_count), key=lambda group: group.digest)
@@ -99,7 +99,7 @@ def _find_groups(questions: Sequence[QuestionDigests], max_count: int) -> Iterat
             # Some applications put their data into the system prompt, and always ask the same, with few follow-ups.
             for index in indices:
                 branches[questions[index].system].append(index)
-            yield from (_Group(digest, branch, is_part=turn > 1) for digest, branch in branches.items())
+            yield from (_Group(digest, branch, is_partial_conversation=turn > 1) for digest, branch in branches.items())
             continue
         for index in continuing:
             branches[questions[index].turns[turn]].append(index)
@@ -107,11 +107,11 @@ def _find_groups(questions: Sequence[QuestionDigests], max_count: int) -> Iterat
             if len(branch) > max_count:
                 pending.append((turn + 1, branch))
             else:
-                yield _Group(digest, branch, is_part=turn > 0)
+                yield _Group(digest, branch, is_partial_conversation=turn > 0)
 
 
 def _describe_parts(chosen: Sequence[_Group], questions: Sequence[QuestionDigests]) -> str | None:
-    part_count = sum(len(group.indices) for group in chosen if group.is_part)
+    part_count = sum(len(group.indices) for group in chosen if group.is_partial_conversation)
     if not part_count:
         return None
     longest = max((question.turns for question in questions), key=len)

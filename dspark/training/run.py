@@ -83,13 +83,14 @@ SHIPPED_NAME = Path("shipped")
 
 def train(options: TrainOptions) -> None:
     """Start or resume a training run. SIGINT and SIGTERM save first; a kill loses about a minute."""
-    run = _Run(options)
+    run = _TrainingRun(options)
     try:
         with _stop_signals(run.stop_signals):
-            run.go_on()
+            run.run_remaining_rounds()
     except KeyboardInterrupt:
         run.say(f"interrupted; run the same command again to resume from {options.output}")
-        raise SystemExit(128 + next(iter(run.stop_signals), signal.SIGINT)) from None
+        signal_number = run.stop_signals[0] if run.stop_signals else signal.SIGINT
+        raise SystemExit(128 + signal_number) from None
     except torch.OutOfMemoryError:
         raise UserError(
             f"--device {options.device} is out of memory: {REMEDY}; the run resumes from its last save"
@@ -114,7 +115,7 @@ def _stop_signals(received: list[int]) -> Iterator[None]:
             signal.signal(number, handler)
 
 
-class _Run:
+class _TrainingRun:
     """One training run. It refuses impossible options when it is created, and not after hours of writing."""
 
     def __init__(self, options: TrainOptions) -> None:
@@ -138,16 +139,16 @@ class _Run:
         if options.export is not None:
             portable.check(self._config, options.export)
             run_folder.check_export(options.output, options.export)
-        self._writing, self._scripts = self._plan_corpus()
+        self._settings, self._scripts = self._plan_corpus()
         check_prompts(options.output / "corpus", self._scripts)
-        job = _remaining_job(options, source, self._config, self._writing, self._scripts)
-        self._writing = replace(self._writing, rows=_say_estimate(options, source, job, self.say))
+        work = _find_remaining_work(options, source, self._config, self._settings, self._scripts)
+        self._settings = replace(self._settings, rows=_say_estimate(options, source, work, self.say))
         # The model card's command then has the limits and switches that applied.
         self._options = replace(
             options,
-            max_prompt=self._writing.max_prompt,
-            max_answer=self._writing.max_answer,
-            default_chat_template_kwargs=self._writing.template_kwargs,
+            max_prompt=self._settings.max_prompt,
+            max_answer=self._settings.max_answer,
+            default_chat_template_kwargs=self._settings.template_kwargs,
         )
         self.stop_signals: list[int] = []
         self._writer: CorpusWriter | None = None
@@ -157,40 +158,41 @@ class _Run:
 
     def _plan_corpus(self) -> tuple[CorpusSettings, Scripts]:
         options = self._options
-        ticker = _Ticker()
+        timer = _ProgressTimer()
 
         def report(done: int, total: int) -> None:
-            if ticker.due():
+            if timer.due():
                 self.say(f"{options.prompts}: {done:,} of {total:,} prompts are checked")
 
         settings, scripts = plan_corpus(options, self._source, self._config, report)
-        for line in scripts.report if isinstance(scripts, PromptFile) else ():
-            self._say_about_prompt_file(line)
+        if isinstance(scripts, PromptFile):
+            for line in scripts.report:
+                self._say_about_prompt_file(line)
         return settings, scripts
 
     def _say_about_prompt_file(self, line: str) -> None:
         self.say(f"{self._options.prompts}: {line}")
 
-    def go_on(self) -> None:
+    def run_remaining_rounds(self) -> None:
         """Run the remaining rounds, and then write the final checkpoint and any export."""
         options = self._options
         run_folder.mark(options.output)
         trainer = None
         steps = max(1, options.blocks // STEP_BLOCKS)
         for round_number in range(1, options.rounds + 1):
-            self._write(options.tokens * round_number // options.rounds)
+            self._write_corpus(options.tokens * round_number // options.rounds)
             if round_number == options.rounds:
                 self._writer = None  # and with it the target's memory
                 gc.collect()  # the traceback of a refused request may still refer to it
-            corpus = self._corpus(trainer)
-            trainer = trainer or self._trainer(corpus, steps)
+            corpus = self._load_corpus(trainer)
+            trainer = trainer or self._create_trainer(corpus, steps)
             trainer.corpus = corpus
             self._train(trainer, steps * round_number // options.rounds)
         assert trainer is not None
-        size_bytes = self._publish(trainer)
+        size_bytes = self._write_checkpoint(trainer)
         checkpoint = options.output / "checkpoint"
-        if (fitted := self._phrases(trainer)) is not None:
-            size_bytes = self._publish(trainer, fitted)
+        if (fitted := self._fit_phrases(trainer)) is not None:
+            size_bytes = self._write_checkpoint(trainer, fitted)
         try:
             self._export(checkpoint)
         finally:  # the checkpoint is finished even if its export fails
@@ -218,32 +220,32 @@ class _Run:
             save()
             raise KeyboardInterrupt
 
-    def _write(self, tokens: int) -> None:
+    def _write_corpus(self, tokens: int) -> None:
         options = self._options
         directory = self._options.output / "corpus"
         initial_progress = read_progress(directory)
         if initial_progress.has_reached(tokens):
             return
         if self._writer is None:
-            model = _writing_model(self._source, options, self._writing.longest_text(self._source.config))
+            model = _writing_model(self._source, options, self._settings.longest_text(self._source.config))
             excluded = NearCopies(options.excluded)
             tokenizer = self._source.tokenizer()
             self._writer = CorpusWriter(
-                model, tokenizer, self._writing, directory, self._scripts, excluded, self._say_about_prompt_file
+                model, tokenizer, self._settings, directory, self._scripts, excluded, self._say_about_prompt_file
             )
         writer = self._writer
-        ticker = _Ticker()
+        timer = _ProgressTimer()
 
         def report(progress: CorpusProgress) -> None:
             self._stop_if_asked(writer.save)
-            if ticker.due():
+            if timer.due():
                 self.say(
-                    corpus_line(progress, initial_progress, replace(options, rows=self._writing.rows), ticker.elapsed)
+                    corpus_line(progress, initial_progress, replace(options, rows=self._settings.rows), timer.elapsed)
                 )
 
         writer.run(tokens, report)
 
-    def _corpus(self, trainer: Trainer | None) -> Corpus:
+    def _load_corpus(self, trainer: Trainer | None) -> Corpus:
         directory = self._options.output / "corpus"
         if trainer is not None and trainer.corpus.progress == read_progress(directory):
             return trainer.corpus
@@ -257,14 +259,14 @@ class _Run:
         )
         if progress.cut:
             self.say(
-                f"{progress.cut:,} of {progress.sequences:,} answers were cut after {self._writing.max_answer:,} "
+                f"{progress.cut:,} of {progress.sequences:,} answers were cut after {self._settings.max_answer:,} "
                 "tokens (--max-answer)"
             )
         if distinct is not None and progress.begun > distinct:
             self.say(f"each prompt was used about {progress.begun / distinct:.1f} times, after the first at T = 1")
         return corpus
 
-    def _trainer(self, corpus: Corpus, steps: int) -> Trainer:
+    def _create_trainer(self, corpus: Corpus, steps: int) -> Trainer:
         options = self._options
         self.say(f"starting from {origin(options, self._source.config)}")
         weights, draft_ids = _starting_point(options, self._source, self._config, corpus, self._initial)
@@ -278,7 +280,7 @@ class _Run:
         return trainer
 
     def _train(self, trainer: Trainer, last_step: int) -> None:
-        ticker = _Ticker()
+        timer = _ProgressTimer()
         first_step = trainer.state.step
         steps = trainer.settings.steps
 
@@ -286,11 +288,11 @@ class _Run:
             if "accept_t1" in entry:
                 self.say(_held_out_line(entry, trainer))
                 if entry["step"] < steps:
-                    self._publish(trainer)
+                    self._write_checkpoint(trainer)
                     with suppress(UserError):  # without matplotlib the run goes on, and its end says so
                         write_report(self._options.output / "report.html", trainer.state.log, trainer.config)
-            elif ticker.due():
-                rate = (entry["step"] - first_step) * STEP_BLOCKS / ticker.elapsed
+            elif timer.due():
+                rate = (entry["step"] - first_step) * STEP_BLOCKS / timer.elapsed
                 self.say(
                     f"step {entry['step']}/{steps}: loss {entry['loss']:.3f}, accept@1 {entry['train_accept_1']:.3f}, "
                     f"{rate:.0f} blocks/s, {duration((steps - entry['step']) * STEP_BLOCKS / rate)} of training left"
@@ -299,7 +301,7 @@ class _Run:
 
         trainer.run(report, last_step)
 
-    def _phrases(self, trainer: Trainer) -> FittedPhrases | None:
+    def _fit_phrases(self, trainer: Trainer) -> FittedPhrases | None:
         """Fit phrases with this run's answers, or tell the user why the checkpoint gets no new phrases."""
         options = self._options
         corpus = trainer.corpus
@@ -313,7 +315,8 @@ class _Run:
             self.say(
                 f"{outcome}: --phrases raises acceptance, but puts the answers to your prompts into the checkpoint"
             )
-        if not (options.prompts is None if options.phrases is None else options.phrases):
+        wants_phrases = options.prompts is None if options.phrases is None else options.phrases
+        if not wants_phrases:
             return None
         if reason := phrases.obstacle():
             self.say(f"{outcome}: {reason}")
@@ -327,8 +330,8 @@ class _Run:
         self.say(f"{'phrases' if fitted.gains else outcome}: they take the share of accepted drafts {fitted}")
         return fitted if fitted.gains else None
 
-    def _publish(self, trainer: Trainer, fitted: FittedPhrases | None = None) -> int:
-        """Write checkpoint and curve as they are now; returns the bytes of the checkpoint."""
+    def _write_checkpoint(self, trainer: Trainer, fitted: FittedPhrases | None = None) -> int:
+        """Write the current checkpoint and learning curve, and return the checkpoint's size in bytes."""
         options = self._options
         initial = self._initial
         write_curve(options.output / "curve.csv", trainer.state.log)
@@ -395,7 +398,7 @@ def _inherited_taps(
     return taps if stored_taps(options.output / "corpus") in (None, taps) else None
 
 
-def _remaining_job(
+def _find_remaining_work(
     options: TrainOptions,
     source: TargetSource,
     config: DrafterConfig,
@@ -407,66 +410,65 @@ def _remaining_job(
     finished_steps = read_state(state_directory)["step"] if (state_directory / STATE_FILE).is_file() else 0
     tokens = max(0, options.tokens - read_progress(options.output / "corpus").answer_tokens)
     blocks = max(0, options.blocks // STEP_BLOCKS - finished_steps) * STEP_BLOCKS
-    in_turns = options.rounds > 1
     length = corpus_settings.longest_text(source.config)
     old_target_config = (
         open_target(options.initial_target).config if options.initial_target and not finished_steps else None
     )
-    job = RemainingTrainingWork(
+    work = RemainingTrainingWork(
         source.config,
         config,
         tokens,
         blocks,
         options.rows,
         length,
-        in_turns,
-        old_target_config,
-        corpus_settings.window_tokens,
+        target_stays_loaded=options.rounds > 1,
+        old_target=old_target_config,
+        window=corpus_settings.window_tokens,
     )
     if isinstance(scripts, PromptFile):
-        return replace(job, prompt_tokens=scripts.mean_tokens, shared_tokens=scripts.shared_tokens)
-    return job
+        return replace(work, prompt_tokens=scripts.mean_tokens, shared_tokens=scripts.shared_tokens)
+    return work
 
 
 def _say_estimate(
-    options: TrainOptions, source: TargetSource, job: RemainingTrainingWork, say: Callable[[str], None]
+    options: TrainOptions, source: TargetSource, work: RemainingTrainingWork, say: Callable[[str], None]
 ) -> int:
-    """Print an estimate of the job, and return the number of answers to write at once.
+    """Print an estimate of the work, and return the number of answers to write at once.
 
     Raises UserError if the disk or the GPU cannot hold it.
     """
     if options.device == "cpu":
         on_torch = obstacle(source.config) is not None
         target_bytes = sum(4 * math.prod(t.shape) if on_torch else t.data.size for _, t in source.stored())
-        job = replace(job, rows=job.rows_that_fit(free_memory("cpu"), target_bytes, 4 if on_torch else 2))
-        estimate = job.on_cpu(measured_speed(job.target, "cpu"), target_bytes)
+        work = replace(work, rows=work.rows_that_fit(free_memory("cpu"), target_bytes, 4 if on_torch else 2))
+        estimate = work.on_cpu(measured_speed(work.target, "cpu"), target_bytes)
         say(str(estimate))
     else:
-        job = replace(job, rows=job.rows_that_fit(free_memory(options.device)))
-        estimate = _say_gpu_estimate(job, options.device, say)
-    if job.rows < options.rows:
-        say(f"--rows {job.rows}: the memory holds no more conversations of up to {job.length:,} tokens at once")
+        work = replace(work, rows=work.rows_that_fit(free_memory(options.device)))
+        estimate = _say_gpu_estimate(work, options.device, say)
+    if work.rows < options.rows:
+        say(f"--rows {work.rows}: the memory holds no more conversations of up to {work.length:,} tokens at once")
     output = options.output.absolute()
     free_bytes = shutil.disk_usage(next(folder for folder in (output, *output.parents) if folder.exists())).free
     if free_bytes < estimate.disk_bytes:
         raise UserError(
             f"--output {options.output}: {free_bytes / 1e9:.1f} GB are free: use another disk or fewer --tokens"
         )
-    return job.rows
+    return work.rows
 
 
-def _say_gpu_estimate(job: RemainingTrainingWork, device: str, say: Callable[[str], None]) -> TrainingEstimate:
+def _say_gpu_estimate(work: RemainingTrainingWork, device: str, say: Callable[[str], None]) -> TrainingEstimate:
     """Print the estimate for a GPU, and refuse only a run that can never fit.
 
     Otherwise it warns, because the estimate assumes the longest texts, and cached VRAM may count as used.
     """
     free_bytes = free_memory(device)
     total_bytes = free_memory(device, total=True)
-    if (min_bytes := job.gpu_memory(surely=True)) > total_bytes:
+    if (min_bytes := work.gpu_memory(surely=True)) > total_bytes:
         raise UserError(
             f"--device {device} has {total_bytes / 1e9:.1f} GB, and the run needs over {min_bytes / 1e9:.1f}: {REMEDY}"
         )
-    estimate = job.on_gpu(measured_speed(job.target, device))
+    estimate = work.on_gpu(measured_speed(work.target, device))
     say(str(estimate))
     if estimate.gpu_bytes > free_bytes:
         say(f"warning: {free_bytes / 1e9:.1f} GB of {device} are free; if that is too little, {REMEDY}")
@@ -599,7 +601,7 @@ def _held_out_line(entry: dict[str, Any], trainer: Trainer) -> str:
     )
 
 
-class _Ticker:
+class _ProgressTimer:
     """A timer that limits progress lines to one every `REPORT_EVERY_S`."""
 
     def __init__(self) -> None:

@@ -1,4 +1,4 @@
-"""Decides whether `dspark train` may write into its --output, whose names are also common in other projects."""
+"""Keeps `dspark train` from overwriting foreign files in `--output`, since names such as `checkpoint/` are common."""
 
 import json
 from contextlib import suppress

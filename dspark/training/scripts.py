@@ -1,4 +1,7 @@
-"""What the corpus writer is told to write. A script yields requests to the target and is sent each one's text."""
+"""The interface between the sources of a drafter's training prompts and `corpus.py`, which has the target answer them.
+
+A *script* is a generator for one conversation. It yields each request to the target, and is sent the target's reply.
+"""
 
 import re
 from collections.abc import Generator
@@ -9,14 +12,14 @@ from typing import Protocol
 from dspark.training.api_requests import ApiRequest
 from dspark.training.conversations import Messages
 
-HOLD_EVERY = 10
-HOLD_BELOW = 800
+HOLD_OUT_EVERY = 10
+HOLD_OUT_BELOW = 800  # among this many first scripts, every `HOLD_OUT_EVERY`-th is held out for evaluation
 _SENTENCE_END = re.compile(r"(?<!\d)[.!?][\"')]?(?=\s|$)|\n")
 
 
 @dataclass(frozen=True, slots=True)
 class ScriptRequest:
-    """The target answers `messages`, which is trained on; or it writes the rest of the last one, which is not."""
+    """A request for an answer to train on. With `finish_instruction`, the target only completes the user's message."""
 
     messages: Messages
     finish_instruction: bool = False
@@ -43,10 +46,11 @@ class Scripts(Protocol):
 
 def is_held_out(number: int) -> bool:
     """Hold out only early scripts, so that the held-out set is soon fixed and a run's figures can be compared."""
-    return number < HOLD_BELOW and number % HOLD_EVERY == 0
+    return number < HOLD_OUT_BELOW and number % HOLD_OUT_EVERY == 0
 
 
 def whole_sentences(text: str) -> str:
-    """A text that a limit has cut, up to its last whole sentence or line, if it has one."""
+    """Trim a text that a token limit has cut off to its last whole sentence or line, if it has one."""
     ends = [found.end() for found in _SENTENCE_END.finditer(text)]
-    return text[: ends[-1]].rstrip() or text if ends else text
+    trimmed = text[: ends[-1]].rstrip() if ends else ""
+    return trimmed or text

@@ -32,7 +32,7 @@ _NO_REASONING_BUDGET = -1
 
 
 class ServedAnswer:
-    """One answer under way. It ends after `max_tokens` at the latest, and `is_cut` then says that it would go on.
+    """An answer that is being generated. `is_cut` says that `max_tokens` has ended it before a server would have.
 
     `question` is the last message if that is a user's, and otherwise empty.
     """
@@ -50,7 +50,7 @@ class ServedAnswer:
         self.prompt = list(request.prompt_ids)
         self.is_finished = False
         self.is_cut = False
-        self._has_shorter_limit = max_tokens < request.params.max_tokens
+        self._is_limit_below_request = max_tokens < request.params.max_tokens
         params = replace(request.params, max_tokens=min(max_tokens, request.params.max_tokens))
         self._text = TextStream(tokenizer, params, tokenizer.eos_ids)
         self._edits = first_edits(request, tokenizer.eos_ids, vocab)
@@ -83,7 +83,7 @@ class ServedAnswer:
         text_update = self._text.push([token])
         self._pieces.append(text_update.text)
         self.is_finished = text_update.finish_reason is not None
-        self.is_cut = text_update.finish_reason == FINISH_LENGTH and self._has_shorter_limit
+        self.is_cut = text_update.finish_reason == FINISH_LENGTH and self._is_limit_below_request
         return token
 
     def text(self) -> str:

@@ -29,7 +29,7 @@ from dspark.training.whole_files import replacing
 
 BEST = 128
 """The number K of the target's likeliest tokens that are stored for each answer token."""
-SCALE_EVERY = 32
+VALUES_PER_SCALE = 32
 
 
 class TargetTopTokens(NamedTuple):
@@ -41,7 +41,7 @@ class TargetTopTokens(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class AnsweredConversation:
-    """A conversation on its way to a shard: n + 1 tokens, and `best` for each token of the answer.
+    """A conversation to store: n + 1 `tokens`, and in `best` the likeliest tokens at each position of the answer.
 
     `taps` has a row for each of the n positions that is not in `gap`.
     """
@@ -56,12 +56,11 @@ class AnsweredConversation:
 
 @dataclass(frozen=True, slots=True)
 class ShardSequence:
-    """One sequence: n positions fed to the target, n + 1 tokens (the last is only a label).
+    """A stored conversation, with n input positions and n + 1 `tokens`, of which the last is only a label.
 
-    Answer tokens start at `answer_start`; `temperature` is the one that they were sampled with. `taps()` reads a row of
-    fp32 taps for each position that is not in `gap`. It takes a device, and the indices of the rows if not all
-    are wanted. `best()` reads a row for each answer token. held_out: None where the shard does not say.
-    `window` is the part of the text that the drafter reads, or None for all of it.
+    `taps(device, rows)` reads the fp32 taps of the positions outside `gap`, and both arguments are optional. `best()`
+    reads the likeliest tokens at each position of the answer. `held_out` is None in old shards. `window` is the part of
+    the text that the drafter reads, or None for all of it.
     """
 
     tokens: Tensor
@@ -94,6 +93,7 @@ def shard_path(directory: Path, number: int) -> Path:
 
 def write_shard(path: Path, answers: Sequence[AnsweredConversation], hidden_size: int) -> None:
     """Write conversations as one shard, atomically. `hidden_size` is the width of one tapped layer."""
+    # The stored taps form a trie, in which a row is identified by the previous position's row and by its own token.
     rows_by_parent_and_key: dict[tuple[int, int | bytes], int] = {}
     rows = []
     codes = []
@@ -105,13 +105,18 @@ def write_shard(path: Path, answers: Sequence[AnsweredConversation], hidden_size
             row = rows_by_parent_and_key.setdefault((row, key), len(rows_by_parent_and_key))
             rows.append(row)
         new_taps = answer.taps[len(answer.taps) - (len(rows_by_parent_and_key) - previous_row_count) :]
-        groups = torch.unflatten(new_taps.float(), 1, (-1, math.gcd(hidden_size, SCALE_EVERY)))
+        groups = torch.unflatten(new_taps.float(), 1, (-1, math.gcd(hidden_size, VALUES_PER_SCALE)))
         scales.append((groups.abs().amax(-1, keepdim=True) / 127).bfloat16().clamp(min=1e-30))
         codes.append((groups / scales[-1]).round_().clamp_(-127, 127).to(torch.int8))
     # Each row holds the positions, the answer's start, the temperature in thousandths, and the held-out flag.
     meta = [
-        (len(a.tokens) - 1, len(a.tokens) - len(a.best.ids), round(a.temperature * 1000), int(a.held_out))
-        for a in answers
+        (
+            len(answer.tokens) - 1,
+            len(answer.tokens) - len(answer.best.ids),
+            round(answer.temperature * 1000),
+            int(answer.held_out),
+        )
+        for answer in answers
     ]
     tensors = {
         "tokens": torch.tensor([token for answer in answers for token in answer.tokens], dtype=torch.int32),
@@ -153,12 +158,12 @@ def read_shard(
     with safe_open(str(path), framework="pt") as file:
         tensors = {name: file.get_tensor(name) for name in file.keys()}  # noqa: SIM118 (no dict)
 
-    def taps(places: slice, device: torch.device | str = "cpu", chosen: Tensor | slice = slice(None)) -> Tensor:
+    def taps(row_slice: slice, device: torch.device | str = "cpu", chosen: Tensor | slice = slice(None)) -> Tensor:
         """Read taps in fp32. They are dequantised on the device, so only a quarter of the bytes are transferred."""
         if "taps" in tensors:
-            values: Tensor = tensors["taps"][places][chosen].to(device).float()
+            values: Tensor = tensors["taps"][row_slice][chosen].to(device).float()
         else:
-            rows = tensors["tap_rows"][places][chosen]
+            rows = tensors["tap_rows"][row_slice][chosen]
             codes, scales = (tensors[name].index_select(0, rows).to(device) for name in ("tap_codes", "tap_scales"))
             values = codes.float().mul_(scales.float()).flatten(1)
         if tuple(wanted_layers) == tuple(stored_layers):
@@ -166,30 +171,33 @@ def read_shard(
         by_layer = values.view(len(values), len(stored_layers), -1)
         return by_layer[:, [stored_layers.index(layer) for layer in wanted_layers]].flatten(1)
 
-    def compute_top_tokens(places: slice) -> TargetTopTokens:
-        logits = F.linear(tensors["hidden"][places].float(), head())
-        return likeliest(logits.sub_(tensors["lse"][places, None]).exp_())
+    def compute_top_tokens(row_slice: slice) -> TargetTopTokens:
+        logits = F.linear(tensors["hidden"][row_slice].float(), head())
+        return likeliest(logits.sub_(tensors["lse"][row_slice, None]).exp_())
 
-    def read_top_tokens(places: slice) -> TargetTopTokens:
-        return TargetTopTokens(tensors["best_ids"][places], tensors["best_probabilities"][places])
+    def read_top_tokens(row_slice: slice) -> TargetTopTokens:
+        return TargetTopTokens(tensors["best_ids"][row_slice], tensors["best_probabilities"][row_slice])
 
     tap_offset = token_offset = answer_offset = 0
     for number, (position_count, answer_start, temperature, *held_out) in enumerate(tensors["meta"].tolist()):
         gap = range(*tensors["gaps"][number].tolist()) if "gaps" in tensors else range(0)
         answer_length = position_count + 1 - answer_start
         answer_rows = slice(tap_offset + position_count - answer_length, tap_offset + position_count)
+        best: Callable[[], TargetTopTokens]
+        if "hidden" in tensors:  # version 0.1.0
+            best = cache(partial(compute_top_tokens, answer_rows))
+        else:
+            best = partial(read_top_tokens, slice(answer_offset, answer_offset + answer_length))
         yield ShardSequence(
             tokens=tensors["tokens"][token_offset : token_offset + position_count + 1],
             answer_start=answer_start,
             temperature=temperature / 1000,
             held_out=bool(held_out[0]) if held_out else None,
             taps=partial(taps, slice(tap_offset, tap_offset + position_count - len(gap))),
-            best=cache(partial(compute_top_tokens, answer_rows))
-            if "hidden" in tensors
-            else partial(read_top_tokens, slice(answer_offset, answer_offset + answer_length)),
+            best=best,
             gap=gap,
             window=window,
         )
-        tap_offset = tap_offset + position_count - len(gap)
-        token_offset = token_offset + position_count + 1
-        answer_offset = answer_offset + answer_length
+        tap_offset += position_count - len(gap)
+        token_offset += position_count + 1
+        answer_offset += answer_length

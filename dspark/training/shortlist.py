@@ -1,4 +1,4 @@
-"""Chooses the tokens whose logits a training step computes: the likely ones, and a sample of the rest.
+"""A sampled softmax for drafter training: a step computes logits only for likely tokens and a sample of the rest.
 
 With the whole draft vocabulary, the head and its softmax are half of a step, nearly all of it for very unlikely tokens.
 The list is a priority sample (Duffield, Lund and Thorup, 2007). A token that is included with probability c stands for
@@ -14,7 +14,7 @@ from torch import Tensor
 from dspark.training.losses import TeacherLabels
 
 SIZE = 2048
-EVEN_SHARE = 0.25
+UNIFORM_SHARE = 0.25
 """The share of the target's mass that is spread evenly, since the drafter must also unlearn tokens that never occur."""
 
 
@@ -28,15 +28,19 @@ class TrainedShortlist(NamedTuple):
 
 def shortlist(teaching: TeacherLabels, vocabulary: int, generator: torch.Generator, size: int) -> TrainedShortlist:
     """Sample `size` of the `vocabulary` draft tokens, where `size` must be the smaller number."""
-    t = teaching
-    # The last entry takes what is outside the draft vocabulary, -1.
-    mass = t.probabilities.new_full((vocabulary + 1,), EVEN_SHARE * t.labels.numel() / vocabulary)
-    mass.index_add_(0, t.ids.flatten() % len(mass), t.probabilities.flatten())
-    mass.index_add_(0, t.labels.flatten() % len(mass), mass.new_ones(t.labels.numel()))
+    # Sum each token's probability over the batch. The extra last entry collects -1, the id of all undraftable tokens.
+    mass = teaching.probabilities.new_full((vocabulary + 1,), UNIFORM_SHARE * teaching.labels.numel() / vocabulary)
+    mass.index_add_(0, teaching.ids.flatten() % len(mass), teaching.probabilities.flatten())
+    mass.index_add_(0, teaching.labels.flatten() % len(mass), mass.new_ones(teaching.labels.numel()))
     uniform = 1 - torch.rand(vocabulary, generator=generator).to(mass.device)
     priorities, ranked = (mass[:-1] / uniform).topk(size + 1)
     ids = ranked[:-1]
     inclusion = (mass / priorities[-1]).clamp(max=1)
-    places = ids.new_full((len(mass),), -1).index_put_((ids,), torch.arange(size, device=ids.device))
-    listed = replace(t, ids=places[t.ids], probabilities=t.probabilities / inclusion[t.ids], labels=places[t.labels])
-    return TrainedShortlist(ids, -inclusion[ids].log(), listed)
+    index_by_id = ids.new_full((len(mass),), -1).index_put_((ids,), torch.arange(size, device=ids.device))
+    listed_labels = replace(
+        teaching,
+        ids=index_by_id[teaching.ids],
+        probabilities=teaching.probabilities / inclusion[teaching.ids],
+        labels=index_by_id[teaching.labels],
+    )
+    return TrainedShortlist(ids, -inclusion[ids].log(), listed_labels)

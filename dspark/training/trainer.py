@@ -7,8 +7,8 @@ preconditioned by the statistics of their inputs (see `whitening`).
 The LM head and the embedding are frozen. `first_weights` says what a new drafter starts from.
 The learning rate is constant until the last fifth of the steps, so a run can be made longer. What is evaluated and
 exported is a running average of the weights, which is free of most of the noise that this rate leaves in them.
-Every minute or `save_every` steps all goes to disk, so an interrupted run resumes exactly where it stopped.
-On a GPU the products with weights are in bf16; the weights themselves, the optimiser and all else stay in fp32.
+The state is saved every minute or `save_every` steps, so an interrupted run resumes exactly.
+On a GPU, the matmuls with weights run in bf16. The weights themselves, the optimiser and all else stay in fp32.
 """
 
 import json
@@ -43,15 +43,15 @@ STEP_ANCHORS = 40
 STEP_BLOCKS = STEP_SEQUENCES * STEP_ANCHORS
 FROZEN = (EMBED, HEAD)
 BETAS = (0.9, 0.95)
-LONGEST_WARMUP = 100
+MAX_WARMUP_STEPS = 100
 """The maximum number of steps of the learning rate's warm-up."""
-LONGEST_AVERAGE = 300
+MAX_AVERAGING_STEPS = 300
 """The maximum horizon of the weights' running average, in steps."""
 WHITEN_EVERY = 1000
 """The number of steps between measurements of the matrices' inputs, on `WHITEN_BATCHES` batches of `WHITEN_ROWS`."""
 WHITEN_BATCHES = 8
 WHITEN_ROWS = 512
-SAVING_SHARE = 0.1
+MAX_SAVING_TIME_SHARE = 0.1
 """The maximum share of a GPU run's time that saving may take. A hundred steps there are faster than one save."""
 
 
@@ -75,7 +75,7 @@ class TrainSettings:
 
     def rate(self, step: int) -> float:
         """Return the learning rate of a step: a linear warm-up, a constant part, and a linear decay."""
-        warmup_steps = min(LONGEST_WARMUP, max(1, round(self.warmup * self.steps)))
+        warmup_steps = min(MAX_WARMUP_STEPS, max(1, round(self.warmup * self.steps)))
         return self.learning_rate * min(
             1, (step + 1) / warmup_steps, (self.steps - step) / max(1, self.decay * self.steps)
         )
@@ -98,7 +98,7 @@ class TrainSettings:
 
 @dataclass
 class TrainState:
-    """Where a run is: finished steps, the seconds and CPU seconds spent in them, and the log that the report plots."""
+    """A run's progress: the finished steps, the time spent in them, and the log of evaluations."""
 
     step: int = 0
     seconds: float = 0.0
@@ -106,10 +106,10 @@ class TrainState:
     log: list[dict[str, Any]] = field(default_factory=list)
 
 
-def _product(weight: Tensor) -> Callable[[Tensor], Tensor]:
+def _make_linear(weight: Tensor) -> Callable[[Tensor], Tensor]:
     if weight.device.type == "cpu":
         return lambda x: F.linear(x, weight)
-    # Not autocast: which other operations it narrows differs between devices and between releases of torch.
+    # Autocast is avoided, because the other operations that it casts differ between devices and releases of torch.
     return lambda x: F.linear(x.bfloat16(), weight.bfloat16()).float()
 
 
@@ -153,9 +153,9 @@ class Trainer:
         }
         self._whitenings: dict[str, whitening.Whitening] = {}
         self._generator = torch.Generator().manual_seed(settings.seed)
-        self._order: list[int] = []
-        self._passes = torch.zeros(0, dtype=torch.int64)
-        # For the matrices Adam only keeps its moments: `_update` moves them.
+        self._queued_indices: list[int] = []
+        self._pass_counts = torch.zeros(0, dtype=torch.int64)
+        # The second group keeps a learning rate of 0. Adam only tracks its moments, and `_update` moves its matrices.
         groups = [
             [tensor for name, tensor in self._trainable_weights.items() if name not in self._matrices],
             list(self._matrices.values()),
@@ -164,7 +164,7 @@ class Trainer:
             [{"params": group} for group in groups], lr=0.0, weight_decay=0.0, betas=BETAS, fused=True
         )
         self.network, self._averaged_network = (
-            DrafterNetwork(config, network_weights, linear=_product, max_positions=4096)
+            DrafterNetwork(config, network_weights, linear=_make_linear, max_positions=4096)
             for network_weights in (self.weights, self.average)
         )
         self._resume()
@@ -184,7 +184,7 @@ class Trainer:
             if self.state.step % self.settings.evaluate_every == 0 or self.state.step == until:
                 entry = self.log_figures(entry)
             now = time.monotonic()
-            overdue = now - saved_at > max(SAVE_EVERY_S, 0 if on_cpu else saving_s / SAVING_SHARE)
+            overdue = now - saved_at > max(SAVE_EVERY_S, 0 if on_cpu else saving_s / MAX_SAVING_TIME_SHARE)
             if overdue or (on_cpu and self.state.step % self.settings.save_every == 0) or self.state.step == until:
                 self.save()
                 saved_at = time.monotonic()
@@ -204,11 +204,13 @@ class Trainer:
 
     def _next_sequences(self) -> list[ShardSequence]:
         training = self.corpus.training
-        self._order = [i for i in self._order if i < len(training)]  # a newly held-out prompt removes its other answers
-        while len(self._order) < self.settings.sequences:
-            self._order += self._next_pass()
-        batch_indices = self._order[: self.settings.sequences]
-        self._order = self._order[self.settings.sequences :]
+        self._queued_indices = [
+            i for i in self._queued_indices if i < len(training)
+        ]  # a newly held-out prompt removes its other answers
+        while len(self._queued_indices) < self.settings.sequences:
+            self._queued_indices += self._next_pass()
+        batch_indices = self._queued_indices[: self.settings.sequences]
+        self._queued_indices = self._queued_indices[self.settings.sequences :]
         return [training[i] for i in batch_indices]
 
     def _next_pass(self) -> list[int]:
@@ -216,9 +218,9 @@ class Trainer:
 
         Uniform sampling would have a growing corpus's first sequences learnt by heart, and its newest hardly seen.
         """
-        self._passes = F.pad(self._passes, (0, len(self.corpus.training) - len(self._passes)))
-        due_mask = self._passes == self._passes.min()
-        self._passes += due_mask
+        self._pass_counts = F.pad(self._pass_counts, (0, len(self.corpus.training) - len(self._pass_counts)))
+        due_mask = self._pass_counts == self._pass_counts.min()
+        self._pass_counts += due_mask
         due = due_mask.nonzero()[:, 0]
         others = (~due_mask).nonzero()[:, 0]
         replayed = others[torch.randperm(len(others), generator=self._generator)[: len(due) // 2]]
@@ -228,17 +230,17 @@ class Trainer:
     def _step(self) -> dict[str, Any]:
         rate = self.settings.rate(self.state.step)
         rows = self.settings.rows(self.state.step, self.config.block_size)
-        self._optimiser.zero_grad(set_to_none=True)  # first: the last gradients need not lie beside the activations
+        self._optimiser.zero_grad(set_to_none=True)  # free the gradients before the activations are allocated
         if not self._whitenings or self.state.step % WHITEN_EVERY == 0:
             self._measure_inputs()
         batch = make_batch(self._next_sequences(), self.settings.anchors, rows, self._generator, self.device)
-        logits, confidence, teacher_labels = self._shortlisted(batch)
+        logits, confidence, teacher_labels = self._draft_with_shortlist(batch)
         losses = block_losses(logits, confidence, teacher_labels, self.settings.kl(self.state.step))
         losses.loss.backward()  # type: ignore[no-untyped-call]
         gradient_norm = torch.nn.utils.clip_grad_norm_(self._trainable_weights.values(), self.settings.clip)
         self.state.step += 1
         self._update(rate)
-        averaging_rate = 1 / min(LONGEST_AVERAGE, 1 + self.state.step / 10)
+        averaging_rate = 1 / min(MAX_AVERAGING_STEPS, 1 + self.state.step / 10)
         for name, weight in self._trainable_weights.items():
             self.average[name].lerp_(weight.detach(), averaging_rate)
         return {
@@ -268,21 +270,20 @@ class Trainer:
         generator = torch.Generator().manual_seed(self.state.step)
         training = self.corpus.training
 
-        def watched(weight: Tensor) -> Callable[[Tensor], Tensor]:
+        def make_recording_linear(weight: Tensor) -> Callable[[Tensor], Tensor]:
             def product(x: Tensor) -> Tensor:
                 rows = x.flatten(0, -2)
                 inputs_by_weight_id[id(weight)].append(rows[:: -(-len(rows) // WHITEN_ROWS)].to("cpu", copy=True))
-                return _product(weight)(x)
+                return _make_linear(weight)(x)
 
             return product
 
-        network = DrafterNetwork(self.config, self.weights, linear=watched, max_positions=4096)
+        network = DrafterNetwork(self.config, self.weights, linear=make_recording_linear, max_positions=4096)
         rows = self.settings.rows(0, self.config.block_size)
-        for batch_indices in torch.randint(
-            len(training), (WHITEN_BATCHES, self.settings.sequences), generator=generator
-        ):
+        batches = torch.randint(len(training), (WHITEN_BATCHES, self.settings.sequences), generator=generator)
+        for batch_indices in batches:
             sequences = [training[i] for i in batch_indices.tolist()]
-            self._blocks(network, make_batch(sequences, self.settings.anchors, rows, generator, self.device))
+            self._run_backbone(network, make_batch(sequences, self.settings.anchors, rows, generator, self.device))
         self._whitenings = {
             name: whitening.measured(matrix, torch.cat(inputs_by_weight_id.pop(id(matrix))))
             for name, matrix in self._matrices.items()
@@ -290,25 +291,25 @@ class Trainer:
 
     def drafted(self, network: DrafterNetwork, batch: TrainingBatch) -> tuple[Tensor, Tensor | None, TeacherLabels]:
         """Return the logits [blocks, rows, draft vocabulary], the confidence logits [blocks, rows], and the labels."""
-        hidden, previous_tokens, teacher_labels = self._blocks(network, batch)
+        hidden, previous_tokens, teacher_labels = self._run_backbone(network, batch)
         logits = network.base_logits(hidden) + network.markov_bias(previous_tokens)
         return logits, network.confidence_logits(hidden, previous_tokens), teacher_labels
 
-    def _shortlisted(self, batch: TrainingBatch) -> tuple[Tensor, Tensor | None, TeacherLabels]:
+    def _draft_with_shortlist(self, batch: TrainingBatch) -> tuple[Tensor, Tensor | None, TeacherLabels]:
         """Return the same as `drafted`, but only for a sample of the vocabulary, which is cheaper (see `shortlist`)."""
         network = self.network
         draft_vocab_size = len(self.draft_ids)
         if draft_vocab_size <= shortlist.SIZE:
             return self.drafted(network, batch)
-        hidden, previous_tokens, teacher_labels = self._blocks(network, batch)
+        hidden, previous_tokens, teacher_labels = self._run_backbone(network, batch)
         ids, offsets, teacher_labels = shortlist.shortlist(
             teacher_labels, draft_vocab_size, self._generator, shortlist.SIZE
         )
-        bias = _product(self.weights["markov_head.markov_w2.weight"][ids])(network.markov_w1[previous_tokens])
-        logits = _product(self.weights[HEAD][ids])(hidden) + bias + offsets
+        bias = _make_linear(self.weights["markov_head.markov_w2.weight"][ids])(network.markov_w1[previous_tokens])
+        logits = _make_linear(self.weights[HEAD][ids])(hidden) + bias + offsets
         return logits, network.confidence_logits(hidden, previous_tokens), teacher_labels
 
-    def _blocks(self, network: DrafterNetwork, batch: TrainingBatch) -> tuple[Tensor, Tensor, TeacherLabels]:
+    def _run_backbone(self, network: DrafterNetwork, batch: TrainingBatch) -> tuple[Tensor, Tensor, TeacherLabels]:
         """Return the hidden states [blocks, rows, hidden size], the token before each draft, and the labels."""
         config = self.config
         device = self.device
@@ -340,7 +341,7 @@ class Trainer:
         return hidden, tokens[:, :-1], teacher_labels
 
     def evaluate(self) -> dict[str, Any]:
-        """Held-out figures of the averaged weights (see `evaluation`)."""
+        """Return the averaged weights' acceptance on the held-out answers (see `evaluation.py`)."""
         return evaluate(self.corpus.held_out, self.config.block_size, self.drafted_by_average, self.device)
 
     def drafted_by_average(self, batch: TrainingBatch) -> tuple[Tensor, Tensor | None, TeacherLabels]:
@@ -356,8 +357,8 @@ class Trainer:
         for name, measures in self._whitenings.items():
             tensors |= {f"whitening.{name}.{k}": v for k, v in measures._asdict().items()}
         tensors["generator"] = self._generator.get_state()
-        tensors["order"] = torch.tensor(self._order, dtype=torch.int64)
-        tensors["passes"] = self._passes
+        tensors["order"] = torch.tensor(self._queued_indices, dtype=torch.int64)
+        tensors["passes"] = self._pass_counts
         tensors["draft_ids"] = self.draft_ids
         metadata = {"settings": json.dumps(asdict(self.settings)), "state": json.dumps(asdict(self.state))}
         self.directory.mkdir(parents=True, exist_ok=True)
@@ -372,8 +373,8 @@ class Trainer:
         tensors = load_file(str(file))
         self._check_resumable(tensors)
         self._generator.set_state(tensors["generator"])
-        self._order = tensors["order"].tolist()
-        self._passes = tensors.get("passes", self._passes).clone()
+        self._queued_indices = tensors["order"].tolist()
+        self._pass_counts = tensors.get("passes", self._pass_counts).clone()
         for i, (name, weight) in enumerate(self._trainable_weights.items()):
             weight.data.copy_(tensors[name])
             self.average[name].copy_(tensors.get(f"average.{name}", tensors[name]))
@@ -404,14 +405,14 @@ class Trainer:
 
 
 def read_state(directory: Path) -> dict[str, Any]:
-    """The fields of `TrainState` as saved in a training directory."""
+    """Return the fields of `TrainState` as saved in a training directory."""
     with safe_open(str(directory / STATE_FILE), framework="pt") as opened:
         state: dict[str, Any] = json.loads(opened.metadata()["state"])
     return state
 
 
 def stored_draft_ids(directory: Path) -> Tensor | None:
-    """The draft vocabulary of the training in `directory`, if there is one."""
+    """Return the draft vocabulary of the training in `directory`, if there is one."""
     if not (directory / STATE_FILE).is_file():
         return None
     with safe_open(str(directory / STATE_FILE), framework="pt") as opened:

@@ -1,9 +1,9 @@
-"""Move a trained drafter to another target with the same tokenizer, such as the next size of a family.
+"""Transfers a trained drafter to another target with the same tokenizer, such as the next size of a family.
 
 Most of what a drafter learns is the language, and that carries over. It keeps its width, its layers, and the old
 target's embedding and head. Only its input projection `fc` is new, which maps the target's *taps* (the hidden states of
 a few layers) to the drafter's *context rows*. The old target reads the new target's conversations, and least squares
-finds the `fc` that turns the new taps into the old context rows. Training goes on from there.
+finds the `fc` that turns the new taps into the old context rows. Training continues from there.
 """
 
 from collections.abc import Iterable, Iterator, Sequence
@@ -33,9 +33,8 @@ def check_tokenizers(old: TargetSource, new: TargetSource) -> None:
     old_tokenizer = old.tokenizer()
     new_tokenizer = new.tokenizer()
     ids = list(range(min(old_tokenizer.vocab_size, new_tokenizer.vocab_size)))
-    if old.config.vocab_size != new.config.vocab_size or old_tokenizer.decode_bytes(ids) != new_tokenizer.decode_bytes(
-        ids
-    ):
+    has_same_size = old.config.vocab_size == new.config.vocab_size
+    if not has_same_size or old_tokenizer.decode_bytes(ids) != new_tokenizer.decode_bytes(ids):
         raise UserError(f"--initial-target {old.name} has another tokenizer than {new.name}: train without --initial")
 
 
@@ -54,15 +53,15 @@ def fitted_fc(
     """
     old_fc = initial.tensors["fc.weight"].float()
     fc = _least_squares(
-        _pairs(initial, old, conversations, device), conversations[0].taps().shape[1], len(old_fc), device
+        _collect_examples(initial, old, conversations, device), conversations[0].taps().shape[1], len(old_fc), device
     )
     return (fc * (old_fc.std() / fc.std())).contiguous()
 
 
-def _pairs(
+def _collect_examples(
     initial: DrafterCheckpoint, old: TargetSource, conversations: Sequence[ShardSequence], device: str
 ) -> Iterator[tuple[Tensor, Tensor]]:
-    """Yield new taps and old context rows, as unit vectors: a norm follows `fc`, and a text's first taps are huge."""
+    """Yield new taps and old context rows. Both are normalised, since a norm follows `fc`, and some taps are huge."""
     max_positions = max(conversation.positions for conversation in conversations)
     target, _ = load_for_serving(
         old, device=device, dtype=PACKED if device == "cpu" else "bf16", max_positions=max_positions
@@ -72,12 +71,8 @@ def _pairs(
     for conversation in conversations:
         segment = Segment(0, 0, conversation.tokens[:-1].tolist())
         forward_result = target.forward(cache, [segment], tap_layers=initial.config.target_layer_ids, logit_rows=[0])
-        taps = (
-            torch.as_tensor(forward_result.taps)
-            .view(torch.bfloat16)
-            .to(device)[conversation.tapped_positions()]
-            .float()
-        )
+        old_taps = torch.as_tensor(forward_result.taps).view(torch.bfloat16).to(device)
+        taps = old_taps[conversation.tapped_positions()].float()
         yield F.normalize(conversation.taps(device)), F.normalize(F.linear(taps, fc))
 
 

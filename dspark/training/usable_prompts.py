@@ -35,7 +35,7 @@ class _Obstacle:
 
 
 class UsablePrompts:
-    """The `held_out` entries of a file and its `others`, as far as they have answers.
+    """The entries of a file that the target can answer, split into `held_out` and the `others` for training.
 
     `prompt_tokens` is the length of each entry's first prompt. `shared_tokens` sums the prefixes that prompts share
     with other prompts. `holds_out_requests` says that `dspark bench spec --requests` can measure some held-out entry.
@@ -53,8 +53,8 @@ class UsablePrompts:
         self._prompt_hashes: set[int] = set()
         self._accepted_options: set[bytes] = set()
 
-        held_out_entries = [self._without_foreign_ids(entry) for entry in file.held_out]
-        other_entries = [self._without_foreign_ids(entry) for entry in file.others]
+        held_out_entries = [self._drop_invalid_token_ids(entry) for entry in file.held_out]
+        other_entries = [self._drop_invalid_token_ids(entry) for entry in file.others]
         entries = [*held_out_entries, *other_entries]
         obstacles: dict[Entry, _Obstacle] = {}
         for done_count, entry in enumerate(entries):
@@ -64,7 +64,7 @@ class UsablePrompts:
         self.holds_out_requests = any(entry not in obstacles for entry in held_out_entries)
 
         conversations = self._admit_conversations(obstacles)
-        self._note_left_out(
+        self._report_skipped(
             {entry: entry_obstacle for entry, entry_obstacle in obstacles.items() if entry not in conversations}
         )
 
@@ -75,14 +75,14 @@ class UsablePrompts:
         self.held_out = list_usable(held_out_entries)
         self.others = list_usable(other_entries)
         if len(self.prompt_tokens) >= 2 and not (self.held_out and self.others):
-            self._divide_anew()
+            self._split_again()
 
     @property
     def are_all_alike(self) -> bool:
         """Whether several entries are usable, but differ only in options that do not reach the prompt."""
         return len(self.prompt_tokens) > 1 and len(self._prompt_hashes) == 1
 
-    def _without_foreign_ids(self, entry: Entry) -> Entry:
+    def _drop_invalid_token_ids(self, entry: Entry) -> Entry:
         """Drop a request's token ids if the target refuses it with them. A log may come from another model."""
         if not isinstance(entry, ApiRequest) or (stripped_request := entry.without_token_ids()) == entry:
             return entry
@@ -138,7 +138,7 @@ class UsablePrompts:
                 self._findings.add(_READ_AS_CONVERSATIONS, request.line, obstacles[request].problem)
         return conversations
 
-    def _note_left_out(self, obstacles: dict[Entry, _Obstacle]) -> None:
+    def _report_skipped(self, obstacles: dict[Entry, _Obstacle]) -> None:
         long_lines = []
         for entry, obstacle in obstacles.items():
             if obstacle.reason is None:
@@ -149,7 +149,7 @@ class UsablePrompts:
             reason = f"longer than {self._max_prompt} tokens (--max-prompt; first in line {min(long_lines)})"
             self._findings.counts[reason] = len(long_lines)
 
-    def _divide_anew(self) -> None:
+    def _split_again(self) -> None:
         """Split the usable entries again, because the file's split has held out all of them, or none."""
         entries = [*self.held_out, *self.others]
         held_indices, _ = choose_held_out([question_of(entry) for entry in entries])
@@ -165,7 +165,7 @@ class UsablePrompts:
 def _find_continuations(usable: Iterable[Entry], requests: list[ApiRequest]) -> set[ApiRequest]:
     """Return the requests that repeat a usable entry, or go on from one turn by turn.
 
-    An entry accounts for a single line of later turns, since unrelated chats may all open with the same greeting.
+    Each entry is continued by at most one chain of turns, since unrelated chats may open with the same greeting.
     """
     known_questions = {question_of(entry) for entry in usable}
     open_turns = {turn for question in known_questions for turn in question.turns[-1:]}

@@ -1,9 +1,9 @@
 """Preconditions Adam for a weight matrix, as if the matrix's inputs were whitened: of equal variance and uncorrelated.
 
-Adam moves all weights equally far. But single features of a residual stream are a hundred times as large as most, and
-the features move together. A rate that those directions can bear is too low for all others, and the drafter would need
-more text to learn them. So Adam sees the gradient for whitened inputs, and its step is converted back into a step
-of the weights. Nothing of this is left in a checkpoint.
+Adam moves all weights equally far. But some features of a residual stream are a hundred times as large as most, and the
+features are correlated. A learning rate that is stable in those directions is too low for all others, so training would
+need more data. Here Adam sees the gradient for whitened inputs, and its step is converted back into a step of the
+weights. A checkpoint contains nothing of this.
 """
 
 from typing import NamedTuple
@@ -11,9 +11,8 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-DIRECTIONS = 128
-"""The most principal directions of the inputs that are damped."""
-PACE = 10.0
+MAX_DAMPED_DIRECTIONS = 128
+RELATIVE_STEP_SIZE = 10.0
 """The size of a step, as a multiple of the learning rate times the typical size of the matrix's weights."""
 _MIN_FEATURE_RMS_RATIO = 0.3
 _MAX_ROW_NORM_RATIO = 2.0
@@ -54,7 +53,7 @@ def measured(weight: Tensor, inputs: Tensor) -> Whitening:
     inputs = inputs * (_MAX_ROW_NORM_RATIO * row_norms.median() / row_norms).clamp(max=1)
     sizes = inputs.square().mean(dim=0).sqrt()
     sizes = sizes.clamp(min=max(1e-9, _MIN_FEATURE_RMS_RATIO * float(sizes.median())))
-    direction_count = max(1, min(DIRECTIONS, min(inputs.shape) // 4))
+    direction_count = max(1, min(MAX_DAMPED_DIRECTIONS, min(inputs.shape) // 4))
     with torch.random.fork_rng(devices=()):
         torch.default_generator.manual_seed(0)
         _, singular_values, directions = torch.svd_lowrank(inputs / sizes, q=direction_count + direction_count // 2)
@@ -64,4 +63,4 @@ def measured(weight: Tensor, inputs: Tensor) -> Whitening:
     sizes, directions, removed = (
         part.contiguous().to(weight.device) for part in (sizes, directions[:, :direction_count], removed)
     )
-    return Whitening(sizes, directions, removed, PACE * (weight * sizes).square().mean().sqrt() / sizes)
+    return Whitening(sizes, directions, removed, RELATIVE_STEP_SIZE * (weight * sizes).square().mean().sqrt() / sizes)

@@ -1,4 +1,4 @@
-"""Files of a run are there whole or not at all, whenever the process or the machine dies."""
+"""Writes a training run's files atomically, so that a crash or a power failure leaves no partial file."""
 
 from contextlib import AbstractContextManager
 from pathlib import Path

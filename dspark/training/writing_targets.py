@@ -1,6 +1,6 @@
 """Runs the target model to generate a drafter's training corpus: it prefills one KV cache slot, or decodes all slots.
 
-Both classes have the same interface. `PackedWriting` uses dspark's compiled CPU engine, and `TorchWriting` uses torch.
+The two classes have the same interface, one on dspark's compiled CPU engine and one on torch.
 Besides logits, they return *taps*: the hidden states of the layers that the drafter reads.
 """
 
@@ -28,7 +28,7 @@ def _decode_segments(tokens: Sequence[int], positions: Sequence[int]) -> list[Se
     return [Segment(slot, position, (token,), rollback_floor=position + 1) for slot, (position, token) in pairs]
 
 
-class PackedWriting:
+class PackedCorpusTarget:
     """Runs the target on the compiled CPU engine, whose weights stay quantised."""
 
     def __init__(self, model: PackedTarget, sequences: int, length: int, tap_layers: Sequence[int]) -> None:
@@ -37,7 +37,7 @@ class PackedWriting:
         self._cache = model.new_cache(sequences, length)
 
     def reuse_prefix(self, source: int, slot: int, token_count: int) -> bool:
-        """Let `slot` go on after the first tokens of the text in `source`, and return whether that is possible.
+        """Let `slot` continue after the first tokens of the text in `source`, and return whether that is possible.
 
         A recurrent state or a ring buffer cannot be copied at an earlier position, and may have moved past it.
         """
@@ -49,18 +49,18 @@ class PackedWriting:
 
     def read(self, prompt: Segment) -> Tensor:
         """Prefill a chunk of a prompt, and return its taps."""
-        return self._rows([prompt], ()).taps
+        return self._forward([prompt], ()).taps
 
     def step(self, tokens: Sequence[int], positions: Sequence[int]) -> TapsAndLogits:
         """Feed every slot its token. The logits are valid until the next call."""
-        return self._rows(_decode_segments(tokens, positions), None)
+        return self._forward(_decode_segments(tokens, positions), None)
 
-    def _rows(self, segments: Sequence[Segment], logit_rows: Sequence[int] | None) -> TapsAndLogits:
+    def _forward(self, segments: Sequence[Segment], logit_rows: Sequence[int] | None) -> TapsAndLogits:
         result = self._model.forward(self._cache, segments, tap_layers=self._tap_layers, logit_rows=logit_rows)
         return TapsAndLogits(torch.tensor(result.taps).view(torch.bfloat16), torch.as_tensor(result.logits))
 
 
-class TorchWriting:
+class TorchCorpusTarget:
     """Runs the target on torch, with one attention call for all slots. The logits stay on its device."""
 
     def __init__(self, model: TargetModel, sequences: int, length: int, tap_layers: Sequence[int]) -> None:
@@ -81,7 +81,7 @@ class TorchWriting:
         return taps.cpu()
 
     def step(self, tokens: Sequence[int], positions: Sequence[int]) -> TapsAndLogits:
-        if self._cache.recurrent:  # the host keeps account of the states
+        if self._cache.recurrent:  # only `forward` tracks the recurrent states
             result = self._model.forward(self._cache, _decode_segments(tokens, positions), tap_layers=self._tap_layers)
             assert result.taps is not None
             return TapsAndLogits(result.taps.cpu(), result.logits.float())
