@@ -41,7 +41,6 @@ def pool_slack(slots: int, drafts: int, piece: int = TRANSFER_BLOCK) -> int:
 
 
 def encode_header(*numbers: int) -> Bytes:
-    """Encode the header of a `Saved`."""
     return np.array(numbers, "<i8").view(np.uint8)
 
 

@@ -50,17 +50,11 @@ def _layer_shapes(config: DecoderConfig, index: int) -> dict[str, tuple[int, ...
     if config.hyper_connections:
         input_shapes = _mixer_shapes(config, "attention_mixer") | _mixer_shapes(config, "mlp_mixer")
     else:
-        input_shapes = _add_name_suffixes(
-            {"input_layernorm": (config.hidden_size,), "post_attention_layernorm": (config.hidden_size,)}
-        )
+        norms = dict.fromkeys(("input_layernorm", "post_attention_layernorm"), (config.hidden_size,))
+        input_shapes = _add_name_suffixes(norms)
     attention_shapes = _attention_shapes(config, index) | _indexer_shapes(config, index)
-    return (
-        input_shapes
-        | _ngram_shapes(config, index)
-        | attention_shapes
-        | _mlp_shapes(config, index)
-        | _expert_shapes(config)
-    )
+    feed_forward_shapes = _mlp_shapes(config, index) | _expert_shapes(config)
+    return input_shapes | _ngram_shapes(config, index) | attention_shapes | feed_forward_shapes
 
 
 def _mixer_shapes(config: DecoderConfig, mixer: str, *, injects: bool = True) -> dict[str, tuple[int, ...]]:
@@ -202,11 +196,9 @@ def mtp_shapes(config: DecoderConfig) -> dict[str, tuple[int, ...]]:
 
 def check_mtp(config: DecoderConfig, weights: Mapping[str, Shaped]) -> None:
     """Check the tensors of an MTP head as `check_target` checks a target's."""
-    embedding_and_head_shapes = {
-        name: (config.vocab_size, config.hidden_size) for name in _EMBEDDING_AND_HEAD if name in weights
-    }
+    own_shapes = {name: (config.vocab_size, config.hidden_size) for name in _EMBEDDING_AND_HEAD if name in weights}
     try:
-        _check(mtp_shapes(config) | embedding_and_head_shapes, weights)
+        _check(mtp_shapes(config) | own_shapes, weights)
     except ModelConfigError as error:
         raise ModelConfigError(f"the MTP head cannot be used, because {error}") from None
 

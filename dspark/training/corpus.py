@@ -36,7 +36,7 @@ from dspark.training.scripts import Script, ScriptRequest, Scripts, whole_senten
 from dspark.training.served_answers import ServedAnswer, ServedChats
 from dspark.training.shards import AnsweredConversation, TargetTopTokens, likeliest, shard_path, write_shard
 from dspark.training.whole_files import replace_text
-from dspark.training.writing_targets import PackedCorpusTarget, TorchCorpusTarget
+from dspark.training.writing_targets import PackedWriting, TorchWriting
 from dspark_spark.requests.errors import ApiError, ContextOverflowError
 
 _PLACEHOLDER = "\u2603mark\u2603"
@@ -227,9 +227,7 @@ class CorpusWriter:
             self._instruction_ends.add(template_parts(tokenizer)[1][0])
         self._max_prompt_tokens = settings.longest_prompt(model.config)
         sizes = (settings.rows, settings.longest_text(model.config), settings.tap_layers)
-        self._target = (
-            PackedCorpusTarget(model, *sizes) if isinstance(model, PackedTarget) else TorchCorpusTarget(model, *sizes)
-        )
+        self._target = PackedWriting(model, *sizes) if isinstance(model, PackedTarget) else TorchWriting(model, *sizes)
         self.progress = read_progress(directory)
         self._interrupted_scripts = list(self.progress.under_way)
         self._sequences: dict[int, _Sequence] = {}
@@ -438,9 +436,8 @@ class CorpusWriter:
 def _shared_taps(sequence: _Sequence, prompt: list[int], gap: range) -> list[Tensor | None]:
     """Return the taps of the prefix that the prompt shares with a sequence, up to the first missing tap."""
     taps: list[Tensor | None] = []
-    for position, (prompt_token, sequence_token, tap) in enumerate(
-        zip(prompt[:-1], sequence.tokens, sequence.taps, strict=False)
-    ):
+    columns = zip(prompt[:-1], sequence.tokens, sequence.taps, strict=False)
+    for position, (prompt_token, sequence_token, tap) in enumerate(columns):
         if prompt_token != sequence_token or (tap is None and position not in gap):
             break
         taps.append(None if position in gap else tap)

@@ -181,22 +181,19 @@ def make_batch(
         position_count = sequence.positions
         first_anchor = sequence.answer_start - 1
         candidates, dropped = _choose_window(sequence, generator)
-        anchor_positions = (
-            candidates.start + torch.randperm(len(candidates), generator=generator)[:anchors].sort().values
-        )
+        offsets = torch.randperm(len(candidates), generator=generator)[:anchors].sort().values
+        anchor_positions = candidates.start + offsets
         is_real_anchor = torch.arange(anchors) < len(anchor_positions)
-        anchor_positions = torch.cat(
-            [anchor_positions, anchor_positions.new_full((anchors - len(anchor_positions),), candidates.start)]
-        )
+        padding = anchor_positions.new_full((anchors - len(anchor_positions),), candidates.start)
+        anchor_positions = torch.cat([anchor_positions, padding])
         draft_positions = anchor_positions[:, None] + steps
         valid.append((draft_positions < position_count) & is_real_anchor[:, None])
         draft_positions = draft_positions.clamp(max=position_count - 1)
         window_anchors.append(anchor_positions - dropped)
         dropped_counts.append(dropped)
         taps.append(_window_taps(sequence, candidates, dropped, device))
-        tokens.append(
-            torch.cat([sequence.tokens[anchor_positions][:, None], sequence.tokens[draft_positions + 1]], dim=1).long()
-        )
+        anchor_tokens = sequence.tokens[anchor_positions][:, None]
+        tokens.append(torch.cat([anchor_tokens, sequence.tokens[draft_positions + 1]], dim=1).long())
         top_tokens = sequence.best()
         ids.append(top_tokens.ids[draft_positions - first_anchor].long())
         probabilities.append(top_tokens.probabilities[draft_positions - first_anchor].float())

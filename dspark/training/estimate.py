@@ -99,7 +99,7 @@ def measured_speed(target: DecoderConfig, device: str) -> MatmulSpeed:
     return MatmulSpeed(operations, 2 * embedding.nbytes / best_seconds(embedding.neg_))
 
 
-def _count_parameters(shapes: Mapping[str, tuple[int, ...]]) -> int:
+def _parameters(shapes: Mapping[str, tuple[int, ...]]) -> int:
     return sum(map(math.prod, shapes.values()))
 
 
@@ -110,7 +110,7 @@ def _state_bytes(target: DecoderConfig) -> int:
 
 def _loaded_bytes(target: DecoderConfig, positions: int) -> int:
     """Return the bytes of the target's weights in bf16, and of a KV cache for `positions` tokens."""
-    return 2 * _count_parameters(target_shapes(target)) + 4 * positions * target.key_elements_per_token
+    return 2 * _parameters(target_shapes(target)) + 4 * positions * target.key_elements_per_token
 
 
 @dataclass(frozen=True, slots=True)
@@ -192,7 +192,7 @@ class RemainingTrainingWork:
         return _loaded_bytes(self.target, self.rows * self.length) + state_bytes + activation_bytes + rope_bytes
 
     def _trained_parameters(self) -> int:
-        return _count_parameters({name: shape for name, shape in drafter_shapes(self.drafter).items() if name != HEAD})
+        return _parameters({name: shape for name, shape in drafter_shapes(self.drafter).items() if name != HEAD})
 
     def _prefill_activation_bytes(self, model: DecoderConfig, chunk_tokens: int) -> int:
         """Return the activation memory of a prefill's last chunk: MLP, residual stream, taps and mask."""
@@ -218,7 +218,7 @@ class RemainingTrainingWork:
         return (
             STEP_BLOCKS * drafter.block_size * draft_bytes
             + context_rows * context_token_bytes
-            + 2 * _count_parameters(drafter_shapes(drafter))
+            + 2 * _parameters(drafter_shapes(drafter))
         )
 
     def _arithmetic_s(self, speed: MatmulSpeed, context_rows: int) -> tuple[float, float]:
@@ -230,9 +230,7 @@ class RemainingTrainingWork:
         rate = speed.operations_per_s * SHARE_OF_PEAK
         # The Markov head's embedding is only a lookup, and the output heads compute only `shortlist.SIZE` tokens.
         shortlisted_drafter = replace(drafter, draft_vocab_size=min(drafter.draft_vocab_size, shortlist.SIZE))
-        block_parameters = (
-            _count_parameters(drafter_shapes(shortlisted_drafter)) - drafter.vocab_size * drafter.markov_rank
-        )
+        block_parameters = _parameters(drafter_shapes(shortlisted_drafter)) - drafter.vocab_size * drafter.markov_rank
         context_parameters = drafter.hidden_size * (
             drafter.tap_width + 2 * drafter.layers * drafter.kv_heads * drafter.head_dim
         )
@@ -241,16 +239,12 @@ class RemainingTrainingWork:
         training_operations = (
             6 * self.blocks * (mean_rows * block_parameters + context_rows * context_parameters / STEP_BLOCKS)
         )
-        writing_operations = (
-            self.tokens * self._computed_per_answer_token * 2 * _count_parameters(target_shapes(self.target))
-        )
+        writing_operations = self.tokens * self._computed_per_answer_token * 2 * _parameters(target_shapes(self.target))
         return writing_operations / rate, training_operations / rate
 
     def _disk_bytes(self) -> float:
         bytes_per_token = self._stored_per_answer_token * self.drafter.tap_width * (1 + 2 / VALUES_PER_SCALE) + 6 * BEST
-        return self.tokens * bytes_per_token + (
-            34 * _count_parameters(drafter_shapes(self.drafter)) if self.blocks else 0
-        )
+        return self.tokens * bytes_per_token + (34 * _parameters(drafter_shapes(self.drafter)) if self.blocks else 0)
 
     def on_cpu(self, speed: MatmulSpeed, target_bytes: int) -> TrainingEstimate:
         """Estimate a run on a CPU, where the loaded target takes `target_bytes`."""
@@ -271,7 +265,7 @@ class RemainingTrainingWork:
             * (6 * drafter.draft_vocab_size + 10 * drafter.layers * drafter.intermediate_size)
         )
         training_bytes = 4 * (
-            5 * _count_parameters(drafter_shapes(drafter)) + target.vocab_size * target.hidden_size + step_numbers
+            5 * _parameters(drafter_shapes(drafter)) + target.vocab_size * target.hidden_size + step_numbers
         )
         peak_bytes = writing_bytes + training_bytes if self.target_stays_loaded else max(writing_bytes, training_bytes)
         return TrainingEstimate(*self._arithmetic_s(speed, 0), PROCESS_BYTES + peak_bytes, self._disk_bytes())

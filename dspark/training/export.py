@@ -68,6 +68,5 @@ def _to_stored_tensor(name: str, weight: Tensor, compact: bool) -> tuple[str, Te
     if not compact or weight.ndim != 2 or len(weight) == 1 or weight.shape[1] % BLOCK:
         return name, weight.to(torch.bfloat16)
     tensor_format = Kind.Q4_0 if name == EMBED else Kind.Q8_0
-    return f"{name}:{tensor_format.name}", torch.from_numpy(
-        convert_rows(from_floats(weight.float().numpy()), tensor_format)
-    )
+    blocks = convert_rows(from_floats(weight.float().numpy()), tensor_format)
+    return f"{name}:{tensor_format.name}", torch.from_numpy(blocks)

@@ -53,17 +53,15 @@ class ModelWritten:
     def script(self, number: int, random: Random) -> Script:
         """Yield the requests of one conversation, whose kind and wording `random` chooses."""
         kind = random.choices(list(KIND_PERCENTS), list(KIND_PERCENTS.values()))[0]
-        system_messages = (
-            [message("system", random.choice(SEEDS["system"]))] if random.random() < SYSTEM_PROBABILITY else []
-        )
+        has_system_prompt = random.random() < SYSTEM_PROBABILITY
+        system_messages = [message("system", random.choice(SEEDS["system"]))] if has_system_prompt else []
         messages = yield from self._ask(system_messages, kind, random)
         first_answer = messages[-1]["content"]
         if kind == "given_text":
             messages = yield from self._ask(system_messages, "on_text", random, first_answer)
         elif kind == "given_code" and (code := _CODE.search(first_answer)):
-            messages = yield from self._ask(
-                system_messages, "on_code", random, code[0].removesuffix("```").rstrip() + "\n```"
-            )
+            closed_code_block = code[0].removesuffix("```").rstrip() + "\n```"
+            messages = yield from self._ask(system_messages, "on_code", random, closed_code_block)
         while random.random() < FOLLOW_UP_PROBABILITY:
             messages = yield from self._ask(messages, "code_follow_up" if "code" in kind else "follow_up", random)
 

@@ -144,14 +144,12 @@ def fit(
         validation.append(rows.at(row_indices[validation_mask]))
     if min(map(len, fitting)) < MIN_ROWS:
         return None
-    weights = _train_perceptron(rows, fitting, weights, generator)
-    baseline_acceptance = [
-        _mean_acceptance(part, _repetition_biases(part, mode), mode) for mode, part in enumerate(validation)
-    ]
-    phrase_acceptance = [
+    weights = _train(rows, fitting, weights, generator)
+    before = [_mean_acceptance(part, _repetition_biases(part, mode), mode) for mode, part in enumerate(validation)]
+    after = [
         _mean_acceptance(part, _perceptron(part, *weights[:2])[..., mode], mode) for mode, part in enumerate(validation)
     ]
-    return FittedPhrases(_build_phrases(text, weights), baseline_acceptance, phrase_acceptance)
+    return FittedPhrases(_build_phrases(text, weights), before, after)
 
 
 def _build_phrases(text: NDArray[np.int32], weights: Sequence[Tensor]) -> Phrases:
@@ -212,21 +210,13 @@ def _build_columns(
     draft_indices = torch.searchsorted(draft_ids, columns).clamp(max=len(draft_ids) - 1)
     is_drafted = draft_ids[draft_indices] == columns
     relative_logits = logits - logits.amax(1, keepdim=True)
-    column_logits = (
-        relative_logits.gather(1, draft_indices)
-        .where(is_drafted, served.UNLISTED_LOGIT)
-        .where(columns >= 0, -torch.inf)
-    )
+    column_logits = relative_logits.gather(1, draft_indices).where(is_drafted, served.UNLISTED_LOGIT)
+    column_logits = column_logits.where(columns >= 0, -torch.inf)
     relative_logits.scatter_add_(1, draft_indices, torch.zeros(draft_indices.shape).masked_fill(is_drafted, -torch.inf))
     rest = torch.stack([(GREEDY_SHARPNESS * relative_logits).logsumexp(1), relative_logits.logsumexp(1)], dim=1)
     match_mask = columns[:, :, None] == top_ids[:, None]
-    return (
-        torch.from_numpy(features),
-        column_logits,
-        (match_mask * probabilities[:, None]).sum(-1),
-        match_mask[..., 0],
-        rest,
-    )
+    column_probabilities = (match_mask * probabilities[:, None]).sum(-1)
+    return torch.from_numpy(features), column_logits, column_probabilities, match_mask[..., 0], rest
 
 
 def _perceptron(rows: _DraftRows, input_weight: Tensor, output_weight: Tensor) -> Tensor:
@@ -268,9 +258,8 @@ def _acceptance(rows: _DraftRows, logits: Tensor, mode: int) -> Tensor:
         return rows.label_mask[row_indices, logits.argmax(1)].float()
     is_unlisted = F.pad(rows.features[..., _IS_UNLISTED] > 0, (0, logits.shape[1] - MAX_CANDIDATES))
     is_forced = is_unlisted[row_indices, winners] & (leads > served.MARGINS[mode])
-    return rows.probabilities[row_indices, winners].where(
-        is_forced, _sampling_acceptance(rows, logits.masked_fill(is_unlisted, -torch.inf))
-    )
+    sampled_acceptance = _sampling_acceptance(rows, logits.masked_fill(is_unlisted, -torch.inf))
+    return rows.probabilities[row_indices, winners].where(is_forced, sampled_acceptance)
 
 
 def _mean_acceptance(rows: _DraftRows, changes: Tensor, mode: int) -> float:
@@ -291,7 +280,7 @@ def _loss(rows: _DraftRows, mode: int, input_weight: Tensor, output_weight: Tens
     return draft_losses.mean() + 0.2 * F.binary_cross_entropy_with_logits(confidence_logits, accepted)
 
 
-def _train_perceptron(
+def _train(
     rows: _DraftRows, modes: Sequence[Tensor], weights: list[Tensor], generator: torch.Generator
 ) -> list[Tensor]:
     """Train the perceptron. `modes` holds the indices of the greedy rows and the indices of the sampled rows."""

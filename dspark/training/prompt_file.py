@@ -145,9 +145,8 @@ def read_as_in_0_8(path: Path, tokenizer: ChatTokenizer, max_prompt: int, seed: 
 def _digest(entries: Iterable[Entry]) -> str:
     digest = hashlib.sha256()
     for entry in entries:
-        digest.update(
-            json.dumps([entry.system, entry.turns]).encode()
-            if isinstance(entry, ConversationPrompt)
-            else entry.body_json
-        )
+        if isinstance(entry, ConversationPrompt):
+            digest.update(json.dumps([entry.system, entry.turns]).encode())
+        else:
+            digest.update(entry.body_json)
     return digest.hexdigest()

@@ -67,14 +67,7 @@ from dspark.training.phrase_fitting import FittedPhrases
 from dspark.training.prompt_file import PromptFile
 from dspark.training.report import write_curve, write_report
 from dspark.training.scripts import Scripts
-from dspark.training.trainer import (
-    STATE_FILE,
-    STEP_BLOCKS,
-    Trainer,
-    TrainSettings,
-    read_state,
-    stored_draft_ids,
-)
+from dspark.training.trainer import STATE_FILE, STEP_BLOCKS, Trainer, TrainSettings, read_state, stored_draft_ids
 
 REPORT_EVERY_S = 10.0
 SHIPPED_NAME = Path("shipped")
@@ -405,7 +398,6 @@ def _find_remaining_work(
     corpus_settings: CorpusSettings,
     scripts: Scripts,
 ) -> RemainingTrainingWork:
-    """Return the work that the run has left."""
     state_directory = options.output / "training"
     finished_steps = read_state(state_directory)["step"] if (state_directory / STATE_FILE).is_file() else 0
     tokens = max(0, options.tokens - read_progress(options.output / "corpus").answer_tokens)

@@ -36,11 +36,7 @@ def shortlist(teaching: TeacherLabels, vocabulary: int, generator: torch.Generat
     priorities, ranked = (mass[:-1] / uniform).topk(size + 1)
     ids = ranked[:-1]
     inclusion = (mass / priorities[-1]).clamp(max=1)
-    index_by_id = ids.new_full((len(mass),), -1).index_put_((ids,), torch.arange(size, device=ids.device))
-    listed_labels = replace(
-        teaching,
-        ids=index_by_id[teaching.ids],
-        probabilities=teaching.probabilities / inclusion[teaching.ids],
-        labels=index_by_id[teaching.labels],
-    )
-    return TrainedShortlist(ids, -inclusion[ids].log(), listed_labels)
+    new_ids = ids.new_full((len(mass),), -1).index_put_((ids,), torch.arange(size, device=ids.device))
+    probabilities = teaching.probabilities / inclusion[teaching.ids]
+    listed = replace(teaching, ids=new_ids[teaching.ids], probabilities=probabilities, labels=new_ids[teaching.labels])
+    return TrainedShortlist(ids, -inclusion[ids].log(), listed)

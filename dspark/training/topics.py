@@ -23,10 +23,6 @@ def _is_plural(word: str, words: set[str]) -> bool:
     if not _PLURAL.fullmatch(word):
         return False
     singulars = {word[:-1], word.removesuffix("es"), re.sub("ies$", "y", word)} - {word} & words
-    verb_forms = {
-        root + suffix
-        for singular in singulars
-        for root in (singular, singular[:-1], singular + singular[-1])
-        for suffix in ("ed", "ing")
-    }
+    roots = {root for singular in singulars for root in (singular, singular[:-1], singular + singular[-1])}
+    verb_forms = {root + suffix for root in roots for suffix in ("ed", "ing")}
     return bool(singulars) and not verb_forms & words

@@ -57,10 +57,7 @@ MAX_SAVING_TIME_SHARE = 0.1
 
 @dataclass(frozen=True, slots=True)
 class TrainSettings:
-    """The optimisation settings.
-
-    A step trains `sequences * anchors` blocks. `warmup` and `decay` are shares of the steps.
-    """
+    """The optimisation settings. A step trains `sequences * anchors` blocks. `warmup` and `decay` are fractions."""
 
     steps: int
     sequences: int = STEP_SEQUENCES
@@ -153,7 +150,7 @@ class Trainer:
         }
         self._whitenings: dict[str, whitening.Whitening] = {}
         self._generator = torch.Generator().manual_seed(settings.seed)
-        self._queued_indices: list[int] = []
+        self._queue: list[int] = []
         self._pass_counts = torch.zeros(0, dtype=torch.int64)
         # The second group keeps a learning rate of 0. Adam only tracks its moments, and `_update` moves its matrices.
         groups = [
@@ -204,13 +201,11 @@ class Trainer:
 
     def _next_sequences(self) -> list[ShardSequence]:
         training = self.corpus.training
-        self._queued_indices = [
-            i for i in self._queued_indices if i < len(training)
-        ]  # a newly held-out prompt removes its other answers
-        while len(self._queued_indices) < self.settings.sequences:
-            self._queued_indices += self._next_pass()
-        batch_indices = self._queued_indices[: self.settings.sequences]
-        self._queued_indices = self._queued_indices[self.settings.sequences :]
+        self._queue = [i for i in self._queue if i < len(training)]  # a newly held-out prompt removes its other answers
+        while len(self._queue) < self.settings.sequences:
+            self._queue += self._next_pass()
+        batch_indices = self._queue[: self.settings.sequences]
+        self._queue = self._queue[self.settings.sequences :]
         return [training[i] for i in batch_indices]
 
     def _next_pass(self) -> list[int]:
@@ -357,7 +352,7 @@ class Trainer:
         for name, measures in self._whitenings.items():
             tensors |= {f"whitening.{name}.{k}": v for k, v in measures._asdict().items()}
         tensors["generator"] = self._generator.get_state()
-        tensors["order"] = torch.tensor(self._queued_indices, dtype=torch.int64)
+        tensors["order"] = torch.tensor(self._queue, dtype=torch.int64)
         tensors["passes"] = self._pass_counts
         tensors["draft_ids"] = self.draft_ids
         metadata = {"settings": json.dumps(asdict(self.settings)), "state": json.dumps(asdict(self.state))}
@@ -373,7 +368,7 @@ class Trainer:
         tensors = load_file(str(file))
         self._check_resumable(tensors)
         self._generator.set_state(tensors["generator"])
-        self._queued_indices = tensors["order"].tolist()
+        self._queue = tensors["order"].tolist()
         self._pass_counts = tensors.get("passes", self._pass_counts).clone()
         for i, (name, weight) in enumerate(self._trainable_weights.items()):
             weight.data.copy_(tensors[name])

@@ -64,9 +64,7 @@ class UsablePrompts:
         self.holds_out_requests = any(entry not in obstacles for entry in held_out_entries)
 
         conversations = self._admit_conversations(obstacles)
-        self._report_skipped(
-            {entry: entry_obstacle for entry, entry_obstacle in obstacles.items() if entry not in conversations}
-        )
+        self._report_skipped({entry: reason for entry, reason in obstacles.items() if entry not in conversations})
 
         def list_usable(candidates: list[Entry]) -> list[Entry]:
             usable_entries = (entry for entry in candidates if entry not in obstacles or entry in conversations)
@@ -111,9 +109,7 @@ class UsablePrompts:
         except (ApiError, GrammarError, PolicyError) as error:
             return _Obstacle("refused for this target", str(error))
         self.prompt_tokens[entry] = len(prompt)
-        self.shared_tokens += max(
-            (_common_prefix_length(prompt, recent_prompt) for recent_prompt in self._recent_prompts), default=0
-        )
+        self.shared_tokens += max((_common_prefix_length(prompt, other) for other in self._recent_prompts), default=0)
         self._recent_prompts.append(prompt)
         self._prompt_hashes.add(hash((prompt, entry.turns[1:] if isinstance(entry, ConversationPrompt) else ())))
         return None

@@ -28,7 +28,7 @@ def _decode_segments(tokens: Sequence[int], positions: Sequence[int]) -> list[Se
     return [Segment(slot, position, (token,), rollback_floor=position + 1) for slot, (position, token) in pairs]
 
 
-class PackedCorpusTarget:
+class PackedWriting:
     """Runs the target on the compiled CPU engine, whose weights stay quantised."""
 
     def __init__(self, model: PackedTarget, sequences: int, length: int, tap_layers: Sequence[int]) -> None:
@@ -60,7 +60,7 @@ class PackedCorpusTarget:
         return TapsAndLogits(torch.tensor(result.taps).view(torch.bfloat16), torch.as_tensor(result.logits))
 
 
-class TorchCorpusTarget:
+class TorchWriting:
     """Runs the target on torch, with one attention call for all slots. The logits stay on its device."""
 
     def __init__(self, model: TargetModel, sequences: int, length: int, tap_layers: Sequence[int]) -> None:

@@ -16,8 +16,6 @@ DEFAULT_MICRO_BATCH_TOKENS = 512
 
 
 class Planned(Enum):
-    """The type of `PLANNED`."""
-
     PLANNED = auto()
 
 

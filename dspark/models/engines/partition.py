@@ -40,10 +40,8 @@ def divide(count: int, weights: Sequence[int], units: Sequence[int] = ()) -> lis
         return [0, *(part_of(count, rank, rank_count, unit).stop for rank in range(rank_count))]
     units_by_rank = [max(1, (unit_count - rank_count) * weight // sum(weights)) for weight in weights]
     while sum(units_by_rank) < unit_count:
-        earliest_finishing_rank = min(
-            reversed(range(rank_count)), key=lambda rank: Fraction(units_by_rank[rank] + 1, weights[rank])
-        )
-        units_by_rank[earliest_finishing_rank] += 1
+        next_rank = min(reversed(range(rank_count)), key=lambda rank: Fraction(units_by_rank[rank] + 1, weights[rank]))
+        units_by_rank[next_rank] += 1  # with one more unit, this rank would finish first
     return [bound * unit for bound in accumulate(units_by_rank, initial=0)]
 
 

@@ -32,7 +32,7 @@ ENGINES = {
 }
 """The engines' classes, in the order in which they are asked."""
 
-_RefusalsByEngine = dict[str, ModelConfigError]
+_Refusals = dict[str, ModelConfigError]
 
 
 def choose(source: TargetSource, options: ModelEngineOptions) -> ModelEngine:
@@ -49,25 +49,22 @@ def choose(source: TargetSource, options: ModelEngineOptions) -> ModelEngine:
     if options.role == "draft model" and source.path.is_dir():  # a draft model that dspark chose may be a directory
         options = _without_llama(options, source.name)
     names = candidates(options)
-    reasons = _RefusalsByEngine()
+    reasons = _Refusals()
     llama_reason = None
     if options.engine == AUTO and LLAMA in names:
-        llama_reason = (
-            f"{options.needs_llama} needs it" if options.needs_llama else _find_gpu_reason_for_llama(source, options)
-        )
+        llama_reason = f"{options.needs_llama} needs it" if options.needs_llama else _find_gpu_reason(source, options)
         if llama_reason:
             names.remove(LLAMA)
             names.insert(0, LLAMA)
     with _advising_llama_on_refusal(source, options):
-        name, engine = next(
-            _ask_engines(names, lambda engine_class: engine_class(source, options), reasons, _forcing_option(options))
-        )
+        forcing_option = _forcing_option(options)
+        name, engine = next(_ask_engines(names, lambda cls: cls(source, options), reasons, forcing_option))
     engine.name = name
     engine.choice_reason = llama_reason if llama_reason and name == LLAMA else _join_reasons(reasons)
     return engine
 
 
-def _find_gpu_reason_for_llama(source: TargetSource, options: ModelEngineOptions) -> str | None:
+def _find_gpu_reason(source: TargetSource, options: ModelEngineOptions) -> str | None:
     from dspark.models.engines.llama_cpp.offload import gpu_reason  # imported late, to keep `--help` fast
 
     try:
@@ -278,7 +275,7 @@ def _find_reason_to_embed_on_llama(source: TargetSource, options: ModelEngineOpt
         return f"--device {options.device}"
     if flaw := _describe_unknown_pretokenizer(source):
         return f"it {flaw}"
-    return _find_gpu_reason_for_llama(source, options) if options.engine == AUTO else None
+    return _find_gpu_reason(source, options) if options.engine == AUTO else None
 
 
 def _explain_need_for_llama(architecture: str) -> str:
@@ -319,10 +316,7 @@ def read_tokenizer(source: TargetSource) -> ChatTokenizer:
 
 
 def _ask_engines[Answer](
-    names: Iterable[str],
-    ask: Callable[[type[ModelEngine]], Answer],
-    reasons: _RefusalsByEngine,
-    forcing_option: str = "",
+    names: Iterable[str], ask: Callable[[type[ModelEngine]], Answer], reasons: _Refusals, forcing_option: str = ""
 ) -> Iterator[tuple[str, Answer]]:
     """Yield the name and answer of each engine that does not refuse, and collect the refusals in `reasons`.
 
@@ -340,7 +334,7 @@ def _ask_engines[Answer](
         raise ModelConfigError(f"{forcing_option}: {text}" if forcing_option and not text.startswith("--") else text)
 
 
-def _join_reasons(errors: _RefusalsByEngine) -> str:
+def _join_reasons(errors: _Refusals) -> str:
     """Join the engines' refusals into one message, which names the engines only if their reasons differ."""
     in_scope_errors = {name: error for name, error in errors.items() if not isinstance(error, OutOfScopeError)}
     reasons = {name: str(error) for name, error in (in_scope_errors or errors).items()}

@@ -163,7 +163,7 @@ def _scale_range(span: range, width: int, offset: int = 0) -> range:
 
 
 @dataclass(frozen=True, slots=True)
-class _QuantBlockColumns:
+class _BlockWidths:
     """The width of a quantisation block, in each kind of matrix that is divided by its inputs."""
 
     attention: int = 1
@@ -187,7 +187,7 @@ class RankShare:
     """Whether every rank has all of the LM head and the embedding."""
     vocab_bounds: tuple[int, ...]
     """The first token id of each rank where they divide the LM head, followed by the size of the vocabulary."""
-    blocks: _QuantBlockColumns = _QuantBlockColumns()
+    blocks: _BlockWidths = _BlockWidths()
 
     @classmethod
     def of(
@@ -215,9 +215,7 @@ class RankShare:
             tensors = (tensor for name, tensor in stored.items() if name.endswith(f".{matrix}.weight"))
             return math.lcm(BLOCK, *map(block_columns, tensors))
 
-        blocks = _QuantBlockColumns(
-            block("o_proj"), block("out_proj"), block("mlp.down_proj"), block("experts.down_proj")
-        )
+        blocks = _BlockWidths(block("o_proj"), block("out_proj"), block("mlp.down_proj"), block("experts.down_proj"))
         return replace(self, blocks=blocks) if self.compact else self
 
     @property

@@ -50,7 +50,7 @@ class TensorCut:
             return whole
         if len(whole.shape) == 2:
             return _cut_rows(whole, self.rows)
-        return replace(from_floats(_concatenate_spans(as_floats(whole).reshape(-1), self.rows)), paired=whole.paired)
+        return replace(from_floats(_join(as_floats(whole).reshape(-1), self.rows)), paired=whole.paired)
 
 
 def block_columns(tensor: StoredTensor) -> int:
@@ -58,7 +58,7 @@ def block_columns(tensor: StoredTensor) -> int:
     return block_sizes(tensor.kind)[0]
 
 
-def _concatenate_spans(values: np.ndarray, spans: Sequence[range]) -> np.ndarray:
+def _join(values: np.ndarray, spans: Sequence[range]) -> np.ndarray:
     """Concatenate these spans of the last axis."""
     return np.concatenate([values[..., span.start : span.stop] for span in spans], axis=-1)
 
@@ -74,7 +74,7 @@ def _cut_rows(whole: StoredTensor, spans: Sequence[range]) -> StoredTensor:
             len(starts), piece_rows, lambda index: whole.storage[starts[index] : starts[index] + piece_rows]
         ),
         shape=(len(starts) * piece_rows, whole.shape[1]),
-        factors=None if whole.factors is None else _concatenate_spans(whole.factors, spans),
+        factors=None if whole.factors is None else _join(whole.factors, spans),
     )
 
 
@@ -97,11 +97,7 @@ def _cut_columns(whole: StoredTensor, spans: Sequence[range]) -> StoredTensor:
     def read_piece(index: int) -> np.ndarray:
         piece = whole.rows(slice(index * piece_rows, (index + 1) * piece_rows))
         with read_once(piece.data):
-            return (
-                _concatenate_spans(piece.data, byte_spans)
-                if keeps_blocks
-                else _concatenate_spans(as_floats(piece), spans).view(np.uint8)
-            )
+            return _join(piece.data, byte_spans) if keeps_blocks else _join(as_floats(piece), spans).view(np.uint8)
 
     part = replace(whole, storage=StackedTensors(rows // piece_rows, piece_rows, read_piece), shape=shape)
     if keeps_blocks:

@@ -44,21 +44,21 @@ _OUTSIDE_TEXT_MODEL = ("mtp.", "model.mtp.", "model.visual.")
 _COMPRESSED_FORMATS = ("nvfp4-pack-quantized", "float-quantized", "naive-quantized", "mixed-precision", "dense")
 
 
-def schemes_in(config_value: object, field: str = FIELD) -> set[QuantizationScheme]:
+def schemes_in(stated: object, field: str = FIELD) -> set[QuantizationScheme]:
     """Return the schemes that a `quantization_config` names. Raises ModelConfigError for an unsupported scheme.
 
-    `config_value` is the parsed JSON value, and `field` is its name in error messages.
+    `stated` is the parsed JSON value, and `field` is its name in error messages.
     """
-    if not config_value:
+    if not stated:
         return set()
-    config_value = _as_object(config_value, field)
-    method = config_value.get("quant_method")
+    stated = _as_object(stated, field)
+    method = stated.get("quant_method")
     if method == "compressed-tensors":
-        return _read_compressed_tensors_schemes(config_value, field)
+        return _read_compressed_tensors_schemes(stated, field)
     if method == "fp8":
-        return {_read_fp8_scheme(config_value, field)}
-    if str(method).startswith("modelopt") or (method is None and config_value.keys() & {"quant_algo", "quantization"}):
-        return _read_modelopt_schemes(config_value, field)
+        return {_read_fp8_scheme(stated, field)}
+    if str(method).startswith("modelopt") or (method is None and stated.keys() & {"quant_algo", "quantization"}):
+        return _read_modelopt_schemes(stated, field)
     if method is None:
         raise UnsupportedQuantizationError(
             f"{field} without a quant_method, as MLX writes it, is not supported: {_SUPPORTED_FORMATS_TEXT}"
@@ -76,8 +76,8 @@ def schemes_of_checkpoint(directory: Path) -> set[QuantizationScheme]:
     """Return the schemes that any of a checkpoint's descriptions names. Raises ModelConfigError."""
     config_json = read_json(directory / "config.json")
     text_config = config_json.get("text_config")
-    config_value = config_json.get(FIELD) or (isinstance(text_config, Mapping) and text_config.get(FIELD))
-    return schemes_in(config_value) | schemes_of_modelopt_file(directory)
+    stated = config_json.get(FIELD) or (isinstance(text_config, Mapping) and text_config.get(FIELD))
+    return schemes_in(stated) | schemes_of_modelopt_file(directory)
 
 
 def block_sizes_of_checkpoint(directory: Path) -> set[BlockSize]:
@@ -86,8 +86,8 @@ def block_sizes_of_checkpoint(directory: Path) -> set[BlockSize]:
     return {size for file in files if file.is_file() for size in _find_block_sizes(read_json(file))}
 
 
-def _find_block_sizes(config_value: Mapping[str, Any]) -> Iterator[BlockSize]:
-    for key, value in config_value.items():
+def _find_block_sizes(stated: Mapping[str, Any]) -> Iterator[BlockSize]:
+    for key, value in stated.items():
         if isinstance(value, Mapping):
             yield from _find_block_sizes(value)
         elif key in ("weight_block_size", "block_structure") and (size := _as_block_size(value)):
@@ -96,12 +96,12 @@ def _find_block_sizes(config_value: Mapping[str, Any]) -> Iterator[BlockSize]:
             yield _MODELOPT_BLOCK_SIZE
 
 
-def _read_fp8_scheme(config_value: Mapping[str, Any], field: str) -> QuantizationScheme:
-    if config_value.get("fmt") not in (None, "e4m3", "float8_e4m3fn"):
-        raise _refusal(f"{field}.fmt", config_value["fmt"])
-    if config_value.get("weight_block_size") is None:
+def _read_fp8_scheme(stated: Mapping[str, Any], field: str) -> QuantizationScheme:
+    if stated.get("fmt") not in (None, "e4m3", "float8_e4m3fn"):
+        raise _refusal(f"{field}.fmt", stated["fmt"])
+    if stated.get("weight_block_size") is None:
         return QuantizationScheme.FP8
-    return _read_block_scheme(config_value["weight_block_size"], f"{field}.weight_block_size")
+    return _read_block_scheme(stated["weight_block_size"], f"{field}.weight_block_size")
 
 
 def _read_block_scheme(block_size: object, field: str) -> QuantizationScheme:
@@ -112,24 +112,24 @@ def _read_block_scheme(block_size: object, field: str) -> QuantizationScheme:
     return QuantizationScheme.FP8_PER_BLOCK
 
 
-def _as_block_size(config_value: object) -> BlockSize | None:
-    match config_value:
+def _as_block_size(stated: object) -> BlockSize | None:
+    match stated:
         case [int(rows), int(columns)] if rows > 0 and columns > 0:
             return rows, columns
     return None
 
 
-def _read_modelopt_schemes(config_value: Mapping[str, Any], field: str) -> set[QuantizationScheme]:
-    if encoding := config_value.get("weight_scale_encoding"):  # the scales are compressed, in tensors of other names
+def _read_modelopt_schemes(stated: Mapping[str, Any], field: str) -> set[QuantizationScheme]:
+    if encoding := stated.get("weight_scale_encoding"):  # the scales are compressed, in tensors of other names
         raise _refusal(f"{field}.weight_scale_encoding", encoding)
-    if "quantization" in config_value:
+    if "quantization" in stated:
         field = f"{field}: quantization"
-        return _read_modelopt_schemes(_as_object(config_value["quantization"], field), field)
-    if config_value.get("quant_algo") is None:  # only the KV cache is quantised
+        return _read_modelopt_schemes(_as_object(stated["quantization"], field), field)
+    if stated.get("quant_algo") is None:  # only the KV cache is quantised
         return set()
-    if str(config_value["quant_algo"]).upper() != "MIXED_PRECISION":
-        return {_read_modelopt_module_scheme(config_value, field)}
-    modules = _as_object(config_value.get("quantized_layers", {}), f"{field}.quantized_layers")
+    if str(stated["quant_algo"]).upper() != "MIXED_PRECISION":
+        return {_read_modelopt_module_scheme(stated, field)}
+    modules = _as_object(stated.get("quantized_layers", {}), f"{field}.quantized_layers")
     return {
         _read_modelopt_module_scheme(module, f"{field}.quantized_layers[{name!r}]")
         for name, module in modules.items()
@@ -137,29 +137,27 @@ def _read_modelopt_schemes(config_value: Mapping[str, Any], field: str) -> set[Q
     }
 
 
-def _read_modelopt_module_scheme(config_value: object, field: str) -> QuantizationScheme:
-    config_value = _as_object(config_value, field)
-    algorithm = config_value.get("quant_algo")
+def _read_modelopt_module_scheme(stated: object, field: str) -> QuantizationScheme:
+    stated = _as_object(stated, field)
+    algorithm = stated.get("quant_algo")
     if (scheme := _MODELOPT_ALGORITHMS.get(str(algorithm).upper())) is None:  # vLLM also takes either case
         raise _refusal(f"{field}.quant_algo", algorithm)
-    if scheme is QuantizationScheme.NVFP4 and config_value.get("group_size") not in (None, 16):
-        raise _refusal(f"{field}.group_size", config_value["group_size"])
+    if scheme is QuantizationScheme.NVFP4 and stated.get("group_size") not in (None, 16):
+        raise _refusal(f"{field}.group_size", stated["group_size"])
     return scheme
 
 
-def _read_compressed_tensors_schemes(config_value: Mapping[str, Any], field: str) -> set[QuantizationScheme]:
-    if config_value.get(
-        "transform_config"
-    ):  # its rotations are folded into the weights, and some must be undone at run time
+def _read_compressed_tensors_schemes(stated: Mapping[str, Any], field: str) -> set[QuantizationScheme]:
+    if stated.get("transform_config"):  # its rotations are folded into the weights, and some must be undone at run time
         raise UnsupportedQuantizationError(
             f"{field}.transform_config is not supported: dspark applies none of its rotations"
         )
-    sparsity = _as_object(config_value.get("sparsity_config") or {}, f"{field}.sparsity_config")
+    sparsity = _as_object(stated.get("sparsity_config") or {}, f"{field}.sparsity_config")
     if sparsity.get("format", "dense") != "dense":
         raise _refusal(f"{field}.sparsity_config.format", sparsity["format"])
-    _check_format(config_value, field)
+    _check_format(stated, field)
     schemes = set()
-    for name, group in _as_object(config_value.get("config_groups") or {}, f"{field}.config_groups").items():
+    for name, group in _as_object(stated.get("config_groups") or {}, f"{field}.config_groups").items():
         group_field = f"{field}.config_groups[{name!r}]"
         _check_format(_as_object(group, group_field), group_field)
         if group.get("weights"):
@@ -167,13 +165,13 @@ def _read_compressed_tensors_schemes(config_value: Mapping[str, Any], field: str
     return schemes
 
 
-def _check_format(config_value: Mapping[str, Any], field: str) -> None:
-    if config_value.get("format") not in (None, *_COMPRESSED_FORMATS):
-        raise _refusal(f"{field}.format", config_value["format"])
+def _check_format(stated: Mapping[str, Any], field: str) -> None:
+    if stated.get("format") not in (None, *_COMPRESSED_FORMATS):
+        raise _refusal(f"{field}.format", stated["format"])
 
 
-def _read_compressed_weights_scheme(config_value: object, field: str) -> QuantizationScheme:
-    match _as_object(config_value, field):
+def _read_compressed_weights_scheme(stated: object, field: str) -> QuantizationScheme:
+    match _as_object(stated, field):
         case {"symmetric": False}:
             raise _refusal(f"{field}.symmetric", value=False)
         case {"type": "float", "num_bits": 4, "strategy": "tensor_group", "group_size": 16}:

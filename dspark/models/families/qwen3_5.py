@@ -28,7 +28,7 @@ _DELTA_NET_DEFAULTS = {
     "linear_conv_kernel_dim": 4,
 }
 """The fields of config.json with their defaults, in the order of `DeltaNet`'s fields."""
-_DEFAULT_MROPE_SECTION = (11, 11, 10)
+_MROPE_SECTION = (11, 11, 10)  # the default
 
 
 def configure(config: DecoderConfig, raw: Fields) -> DecoderConfig:
@@ -46,12 +46,10 @@ def configure(config: DecoderConfig, raw: Fields) -> DecoderConfig:
 def _mrope_section(raw: Fields) -> tuple[int, ...]:
     """Return the frequencies per axis. A GGUF has a fourth axis, which gets none."""
     rope = {**raw, **(raw.get("rope_parameters") or {}), **(raw.get("rope_scaling") or {})}
-    section = tuple(
-        number(int, "mrope_section", count) for count in rope.get("mrope_section") or _DEFAULT_MROPE_SECTION
-    )
-    if len(section) < len(_DEFAULT_MROPE_SECTION) or min(section) < 0:
+    section = tuple(number(int, "mrope_section", count) for count in rope.get("mrope_section") or _MROPE_SECTION)
+    if len(section) < len(_MROPE_SECTION) or min(section) < 0:
         raise ModelConfigError(f"mrope_section must count the frequencies of three axes, it is {list(section)}")
-    return section[: len(_DEFAULT_MROPE_SECTION)]
+    return section[: len(_MROPE_SECTION)]
 
 
 def recurrent_layers(layers: int, raw: Fields) -> tuple[int, ...]:

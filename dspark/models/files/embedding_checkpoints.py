@@ -27,10 +27,8 @@ def _with_lm_head(raw: Mapping[str, Any]) -> Mapping[str, Any]:
     """Return a copy of a config.json with a class such as Qwen3Model renamed to Qwen3ForCausalLM, or else `raw`."""
     architecture = families.architecture_of(raw)
     language_model = f"{architecture.removesuffix('Model')}ForCausalLM"
-    is_known = architecture.endswith("Model") and any(
-        family.architecture == language_model for family in families.FAMILIES
-    )
-    return {**raw, "architectures": [language_model]} if is_known else raw
+    is_known = any(family.architecture == language_model for family in families.FAMILIES)
+    return {**raw, "architectures": [language_model]} if is_known and architecture.endswith("Model") else raw
 
 
 def read_config(raw: Mapping[str, Any]) -> encoder_files.EncoderConfig | DecoderConfig:

@@ -122,7 +122,7 @@ def read_checkpoint(folder: Path, config: EncoderConfig) -> dict[str, StoredTens
         for name, tensor in safetensors_file.raw(file).items():
             if not _UNUSED_TENSOR.match(name):
                 tensors[_to_gguf_name(name)] = safetensors_file.as_stored(file, name, tensor)[1]
-    _check_tensors(config, tensors, optional_suffixes=())
+    _check_tensors(config, tensors, may_lack=())
     return tensors
 
 
@@ -141,7 +141,7 @@ def read_gguf(file: GgufContainer) -> tuple[EncoderConfig, dict[str, StoredTenso
     # The converter has cut RoBERTa's unused positions off.
     config = _read_sizes(raw, padding_id=None, has_classifier=False)
     tensors = {name: file.stored(name) for name in file.tensors}
-    _check_tensors(config, tensors, optional_suffixes=(".bias", "token_types.weight"))
+    _check_tensors(config, tensors, may_lack=(".bias", "token_types.weight"))
     return config, tensors
 
 
@@ -153,13 +153,11 @@ def list_classifier_layers(tensors: Mapping[str, StoredTensor]) -> tuple[DenseLa
     )
 
 
-def _check_tensors(
-    config: EncoderConfig, tensors: Mapping[str, StoredTensor], optional_suffixes: tuple[str, ...]
-) -> None:
-    """Raise ModelConfigError for a tensor that is missing, misshapen or left over."""
+def _check_tensors(config: EncoderConfig, tensors: Mapping[str, StoredTensor], may_lack: tuple[str, ...]) -> None:
+    """Raise ModelConfigError for a missing, misshapen or unknown tensor. Names that end in `may_lack` are optional."""
     shapes = list_shapes(config, tensors)
     for name, shape in shapes.items():
-        if name not in tensors and not name.endswith(optional_suffixes):
+        if name not in tensors and not name.endswith(may_lack):
             raise ModelConfigError(f"the encoder lacks the tensor {name}")
         if name in tensors and tensors[name].shape != shape:
             raise ModelConfigError(f"{name} has the shape {list(tensors[name].shape)} instead of {list(shape)}")
@@ -183,11 +181,8 @@ def list_shapes(config: EncoderConfig, tensors: Mapping[str, StoredTensor]) -> d
     shapes = {f"{stem}.weight": shape for stem, shape in weights.items()}
     shapes |= {f"{stem}.bias": shape[:1] for stem, shape in weights.items()}
     position_count = config.max_context + (0 if config.padding_id is None else config.padding_id + 1)
-    for name, min_rows in (
-        ("token_embd.weight", 1),
-        ("token_types.weight", 1),
-        ("position_embd.weight", position_count),
-    ):
+    min_rows_by_name = {"token_embd.weight": 1, "token_types.weight": 1, "position_embd.weight": position_count}
+    for name, min_rows in min_rows_by_name.items():
         stored_shape = tensors[name].shape if name in tensors else ()
         # A GGUF stores a table with one row as a vector.
         is_one_row = stored_shape == (hidden_size,) and name == "token_types.weight"

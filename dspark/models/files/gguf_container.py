@@ -67,9 +67,8 @@ class _Reader(gguf.GGUFReader):
 
     def __init__(self, path: Path, max_header_bytes: int = _MAX_HEADER_BYTES) -> None:
         with path.open("rb") as file:
-            magic, version, tensor_count, key_count = _FILE_HEADER.unpack(
-                file.read(_FILE_HEADER.size).ljust(_FILE_HEADER.size, b"\0")
-            )
+            header = file.read(_FILE_HEADER.size).ljust(_FILE_HEADER.size, b"\0")
+        magic, version, tensor_count, key_count = _FILE_HEADER.unpack(header)
         if magic != b"GGUF":
             raise ValueError("it does not begin with GGUF")
         if not version & 0xFFFF:
@@ -85,7 +84,7 @@ class _Reader(gguf.GGUFReader):
         if field.types[0] != _Type.ARRAY:
             return field.contents()
         items = self.lists[int(field.parts[-1][0])]
-        return _decode_strings(bytes(items)) if isinstance(items, memoryview) else items.tolist()
+        return _strings(bytes(items)) if isinstance(items, memoryview) else items.tolist()
 
     def _push_field(self, field: gguf.ReaderField, skip_sum: bool = False) -> int:
         if field.name in self.fields:
@@ -190,7 +189,7 @@ def _end_of_strings(data: memoryview, begin: int, count: int) -> int:
     raise _CutOffError("it ends in the middle of a list")
 
 
-def _decode_strings(data: bytes) -> list[str]:
+def _strings(data: bytes) -> list[str]:
     items = []
     end = 0
     size = len(data)
@@ -244,9 +243,7 @@ def read_leading_metadata(path: Path) -> dict[str, Any]:
     with _explaining_failure(path):
         fields = _LeadingReader(path.with_name(gguf_files(path.name)[0])).fields
         # A description need not be in UTF-8 for the model to run.
-        scalar_fields = {
-            key: field for key, field in fields.items() if field.types[0] not in (_Type.ARRAY, _Type.STRING)
-        }
+        scalar_fields = {key: item for key, item in fields.items() if item.types[0] not in (_Type.ARRAY, _Type.STRING)}
         scalar_fields |= {key: fields[key] for key in fields.keys() & {"general.architecture", "general.type"}}
         return {key: field.contents() for key, field in scalar_fields.items()}
 

@@ -14,8 +14,6 @@ from numpy.typing import NDArray
 
 @dataclass(frozen=True, slots=True, eq=False)
 class HadamardRotation:
-    """The rotation of one matrix's input."""
-
     block_size: int
     signs: NDArray[np.float32]
     groups_value_heads: bool = False

@@ -50,9 +50,8 @@ def find_in_checkpoint(tensors: Mapping[str, RawTensor], *, has_plain_norms: boo
 
     `has_plain_norms` is false for a family that stores its norm weights minus one, so that a norm may be all zeros.
     """
-    return _find_first_hole(
-        (_Tensor(name, tensor.shape, tensor.data.reshape(-1)) for name, tensor in tensors.items()), has_plain_norms
-    )
+    flat_tensors = (_Tensor(name, tensor.shape, tensor.data.reshape(-1)) for name, tensor in tensors.items())
+    return _find_first_hole(flat_tensors, has_plain_norms)
 
 
 def find_in_gguf(file: GgufContainer) -> str:

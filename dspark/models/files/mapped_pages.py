@@ -50,8 +50,8 @@ def _release(data: np.ndarray) -> None:
         system.release_pages(*mapped_range)
 
 
-def _find_mapped_range(data: np.ndarray, alignment_bytes: int) -> tuple[mmap.mmap, int, int, int] | None:
-    """Return an array's read-only mapping, its address, and the array's offsets in it, rounded outwards.
+def _find_mapped_range(data: np.ndarray, unit: int) -> tuple[mmap.mmap, int, int, int] | None:
+    """Return an array's read-only mapping, its address, and the array's offsets, rounded outwards to `unit` bytes.
 
     Return None for other memory. Releasing the pages of a writable mapping would lose their contents.
     """
@@ -68,6 +68,6 @@ def _find_mapped_range(data: np.ndarray, alignment_bytes: int) -> tuple[mmap.mma
     return (
         owner,
         base,
-        max(0, begin - begin % alignment_bytes - base),
-        min(len(owner), end + -end % alignment_bytes - base),
+        max(0, begin - begin % unit - base),
+        min(len(owner), end + -end % unit - base),
     )

@@ -137,11 +137,7 @@ def checkpoint_prefix(ngrams: NgramConfig) -> str:
 def in_checkpoint(ngrams: NgramConfig, located: Mapping[str, tuple[Path, RawTensor]]) -> NgramTable:
     """Open the table among all tensors of a Hugging Face directory. Raises ModelConfigError."""
     prefix = checkpoint_prefix(ngrams)
-    unread_tensors = {
-        name.removeprefix(prefix): file_and_tensor
-        for name, file_and_tensor in located.items()
-        if name.startswith(prefix)
-    }
+    unread_tensors = {name.removeprefix(prefix): entry for name, entry in located.items() if name.startswith(prefix)}
 
     def take(name: str) -> tuple[Path, RawTensor]:
         if name not in unread_tensors:

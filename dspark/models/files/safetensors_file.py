@@ -68,7 +68,6 @@ class RawTensor(NamedTuple):
         return data.view("<f4" if self.dtype == "F32" else "<f2").astype(np.float32)
 
     def rows(self, rows: range) -> RawTensor:
-        """Return a view of some rows."""
         return RawTensor(self.dtype, (len(rows), *self.shape[1:]), self.data[rows.start : rows.stop])
 
 
@@ -132,7 +131,6 @@ def write(file: Path, tensors: Mapping[str, StoredTensor | RawTensor]) -> None:
 
 
 def names(file: Path) -> list[str]:
-    """Return the names of all tensors."""
     return list(raw(file))
 
 
@@ -178,7 +176,7 @@ def parsed(content: np.ndarray) -> dict[str, RawTensor]:
     if not isinstance(header, dict):
         raise ValueError("its header is no JSON object")
     header.pop("__metadata__", None)
-    tensors = {name: _parse_tensor(name, entry, content[8 + json_bytes :]) for name, entry in header.items()}
+    tensors = {name: _tensor(name, entry, content[8 + json_bytes :]) for name, entry in header.items()}
     spans = sorted((*header[name]["data_offsets"], name) for name, tensor in tensors.items() if tensor.data.size)
     for (_, end, previous_name), (begin, _, name) in pairwise(spans):
         if begin < end:
@@ -186,7 +184,7 @@ def parsed(content: np.ndarray) -> dict[str, RawTensor]:
     return tensors
 
 
-def _parse_tensor(name: str, entry: Any, data: np.ndarray) -> RawTensor:
+def _tensor(name: str, entry: Any, data: np.ndarray) -> RawTensor:
     match entry:
         case {"dtype": str(dtype), "shape": [*shape], "data_offsets": [begin, end]} if _are_sizes(begin, end, *shape):
             if not begin <= end <= len(data):

@@ -72,9 +72,7 @@ class StackedTensors:
     def __getitem__(self, row_slice: slice) -> np.ndarray:
         begin, end, _ = row_slice.indices(self.count * self.rows)
         first_rows = range(begin - begin % self.rows, end, self.rows)
-        parts = [
-            self.matrix(first_row // self.rows)[max(begin - first_row, 0) : end - first_row] for first_row in first_rows
-        ]
+        parts = [self.matrix(start // self.rows)[max(begin - start, 0) : end - start] for start in first_rows]
         with read_once(*parts):
             return np.concatenate(parts)
 

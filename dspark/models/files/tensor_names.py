@@ -64,7 +64,7 @@ def parts(name: str, config: DecoderConfig, renamed: Mapping[str, str]) -> dict[
     """
     match = _IN_LAYER.fullmatch(name)
     if match is None or int(match[1]) >= config.layers or not (match[3] or match[2] in renamed):
-        return {renamed.get(name, name): _select_rows(_ALL_ROWS)}
+        return {renamed.get(name, name): _rows(_ALL_ROWS)}
     layer = int(match[1])
     stem = renamed.get(match[2], match[2])
     suffix = match[3] or "weight"
@@ -108,15 +108,15 @@ def _split(stem: str, config: DecoderConfig, layer: int) -> dict[str, Part]:
         key_start = config.heads * sizes.head_dim * (2 if has_gate_rows else 1)
         value_start = key_start + sizes.kv_heads * sizes.head_dim
         keys_and_values = {
-            "self_attn.k_proj": _select_rows(slice(key_start, value_start)),
-            "self_attn.v_proj": _select_rows(slice(value_start, None)),
+            "self_attn.k_proj": _rows(slice(key_start, value_start)),
+            "self_attn.v_proj": _rows(slice(value_start, None)),
         }
         return _split_queries(config, slice(key_start), has_gate_rows=has_gate_rows) | keys_and_values
     if stem == "self_attn.q_proj":
         return _split_queries(config, _ALL_ROWS, has_gate_rows=has_gate_rows)
     if stem == "mlp.gate_up_proj":
         width = sizes.intermediate_size
-        return {"mlp.gate_proj": _select_rows(slice(width)), "mlp.up_proj": _select_rows(slice(width, None))}
+        return {"mlp.gate_proj": _rows(slice(width)), "mlp.up_proj": _rows(slice(width, None))}
     if stem == "mlp.shared_gate":
         return {stem: lambda row: replace(row, shape=row.shape[1:]) if row.shape[:1] == (1,) else row}
     if config.experts and stem.startswith("mlp.experts."):
@@ -129,13 +129,13 @@ def _split(stem: str, config: DecoderConfig, layer: int) -> dict[str, Part]:
         halves = halves_by_layout.get(stem.removeprefix("mlp.experts."))
         rows = {"mlp.experts.gate_proj": halves[0], "mlp.experts.up_proj": halves[1]} if halves else {stem: _ALL_ROWS}
         return {name: partial(expert_tensors.joined, count=count, outputs=outputs) for name, outputs in rows.items()}
-    return {stem: _select_rows(_ALL_ROWS)}
+    return {stem: _rows(_ALL_ROWS)}
 
 
 def _split_queries(config: DecoderConfig, rows: slice, *, has_gate_rows: bool) -> dict[str, Part]:
     """Split the query projection. With `has_gate_rows`, each head's query rows are followed by its gate rows."""
     if not has_gate_rows:
-        return {"self_attn.q_proj": _select_rows(rows)}
+        return {"self_attn.q_proj": _rows(rows)}
     heads = config.heads
     head_dim = config.head_dim
 
@@ -169,16 +169,16 @@ def _split_delta_net(stem: str, net: DeltaNet) -> dict[str, Part]:
     """Split or convert a tensor of a DeltaNet layer. The result is empty if it needs no change."""
     match stem.removeprefix("linear_attn."):
         case "self_attn.qkv_proj":
-            return {"in_proj_qkv": _select_rows(_ALL_ROWS)}
+            return {"in_proj_qkv": _rows(_ALL_ROWS)}
         case "qkv_and_z":
             return {
-                "in_proj_qkv": _select_rows(slice(net.channels)),
-                "in_proj_z": _select_rows(slice(net.channels, None)),
+                "in_proj_qkv": _rows(slice(net.channels)),
+                "in_proj_z": _rows(slice(net.channels, None)),
             }
         case "b_and_a":
             return {
-                "in_proj_b": _select_rows(slice(net.value_heads)),
-                "in_proj_a": _select_rows(slice(net.value_heads, None)),
+                "in_proj_b": _rows(slice(net.value_heads)),
+                "in_proj_a": _rows(slice(net.value_heads, None)),
             }
         case "conv1d":
             return {"conv1d": _convert_conv_kernel}
@@ -192,12 +192,12 @@ def _split_qwen4(stem: str, config: DecoderConfig) -> dict[str, Part]:
     module, _, part = stem.rpartition(".")
     if config.hyper_connections and part == "down_inject":
         rank = config.hyper_connections.rank
-        return {f"{module}.down": _select_rows(slice(rank)), f"{module}.inject": _select_rows(slice(rank, None))}
+        return {f"{module}.down": _rows(slice(rank)), f"{module}.inject": _rows(slice(rank, None))}
     if config.indexer and stem == "indexer.q_and_k":
         query_rows = config.indexer.heads * config.indexer.head_dim
         return {
-            "indexer.q_proj": _select_rows(slice(query_rows)),
-            "indexer.k_proj": _select_rows(slice(query_rows, None)),
+            "indexer.q_proj": _rows(slice(query_rows)),
+            "indexer.k_proj": _rows(slice(query_rows, None)),
         }
     return {stem: _convert_conv_kernel} if stem == "ngrams.conv1d" else {}
 
@@ -214,5 +214,5 @@ def _convert_a_log_to_decay(logarithms: StoredTensor) -> StoredTensor:
         return from_floats(-np.array(rates).astype(np.float32).reshape(logarithms.shape))
 
 
-def _select_rows(rows: slice) -> Part:
+def _rows(rows: slice) -> Part:
     return lambda tensor: tensor.lazy_rows(rows)

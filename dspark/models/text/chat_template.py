@@ -141,9 +141,8 @@ class _Sandbox(ImmutableSandboxedEnvironment):
 
     def is_safe_attribute(self, obj: Any, attr: str, value: Any) -> bool:
         """Let a template change a list of its own namespace, as Kimi's do."""
-        return (isinstance(obj, _MutableList) and attr in ("append", "pop")) or super().is_safe_attribute(
-            obj, attr, value
-        )
+        is_list_change = isinstance(obj, _MutableList) and attr in ("append", "pop")
+        return is_list_change or super().is_safe_attribute(obj, attr, value)
 
     def call(self, context: Context, function: Any, /, *args: Any, **kwargs: Any) -> Any:
         deadline = cpu_deadline.get()

@@ -31,9 +31,7 @@ _WELL_KNOWN_END_TOKENS = TURN_ENDS | {
     "<eos>",
 }
 _SOLAR_END_TOKENS = frozenset({"<|calls|>", "<|flush|>"})
-_HARMONY_MARKERS = frozenset(
-    {"<|start|>", "<|channel|>", "<|constrain|>", "<|message|>", "<|end|>", "<|return|>", "<|call|>"}
-)
+_HARMONY = frozenset({"<|start|>", "<|channel|>", "<|constrain|>", "<|message|>", "<|end|>", "<|return|>", "<|call|>"})
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,7 +80,7 @@ def build(meta: GgufTokenizer) -> Tokenizer:
     # GGUFs make the markers of Gemma 4 and gpt-oss ordinary text, for llama.cpp's parsers. The original tokenizers have
     # them as special tokens, which a message cannot inject.
     user_defined_tokens = _list_added_tokens(meta, TokenType.USER_DEFINED)
-    markers = {token.content for token in user_defined_tokens} if meta.model == "gemma4" else _HARMONY_MARKERS
+    markers = {token.content for token in user_defined_tokens} if meta.model == "gemma4" else _HARMONY
     tokenizer.add_special_tokens(_list_added_tokens(meta, TokenType.CONTROL, TokenType.UNKNOWN))
     tokenizer.add_special_tokens([token for token in user_defined_tokens if token.content in markers])
     # These stay visible in the output, as the markers around a model's reasoning do.
@@ -118,7 +116,7 @@ def end_ids(meta: GgufTokenizer) -> tuple[int, ...]:
     """
     unknown_id = meta.other_tokens.get("unk_token")
     texts = set(meta.tokens)
-    end_texts = _WELL_KNOWN_END_TOKENS - {"<|end|>"} if texts >= _HARMONY_MARKERS else _WELL_KNOWN_END_TOKENS
+    end_texts = _WELL_KNOWN_END_TOKENS - {"<|end|>"} if texts >= _HARMONY else _WELL_KNOWN_END_TOKENS
     if texts >= _SOLAR_END_TOKENS:
         end_texts = (end_texts - {"<|end|>"}) | _SOLAR_END_TOKENS
     well_known_ids = (token for token, text in enumerate(meta.tokens) if text in end_texts and token != unknown_id)

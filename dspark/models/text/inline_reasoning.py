@@ -49,12 +49,6 @@ def _find_end_of_reasoning(text: str, start: int) -> re.Match[str] | None:
     return None
 
 
-def replace_thoughts(reasoning: str, thoughts: str) -> str:
-    """Return a block from `split_reasoning` with the same tags around other `thoughts`."""
-    opening = _LEADING_OPENING.match(reasoning)
-    return f"{opening[0] if opening else ''}{thoughts}\n{reasoning[reasoning.rindex('</') :]}"
-
-
 def hide_tags_in_answer(text: str, replacement: str) -> str:
     """Replace the `<` of each tag that follows the leading reasoning, so that a template finds none of them."""
     if "think>" not in text:

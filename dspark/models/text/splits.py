@@ -16,21 +16,19 @@ _LOWER = r"[\p{Ll}\p{Lm}\p{Lo}\p{M}]"
 _SPACES = r"\s*[\r\n]+|\s+(?!\S)|\s+"
 
 
-def _word_pattern(max_digits: int, letters: str = r"\p{L}") -> str:
+def _words(max_digits: int, letters: str = r"\p{L}") -> str:
     """Return the pattern that splits a text into words, numbers of up to `max_digits`, punctuation and spaces."""
     return rf"{_CONTRACTION}|{_LEAD}[{letters}]+|\p{{N}}{{1,{max_digits}}}| ?[^\s{letters}\p{{N}}]+[\r\n]*|{_SPACES}"
 
 
-def _cased_word_pattern(max_digits: int, ending: str = "") -> str:
-    """Return a pattern like `_word_pattern`, in which a capital after a small letter begins a new piece."""
+def _cased_words(max_digits: int, ending: str = "") -> str:
+    """Return a pattern like `_words`, in which a capital after a small letter begins a new piece."""
     words = f"{_LEAD}{_UPPER}*{_LOWER}+{ending}|{_LEAD}{_UPPER}+{_LOWER}*{ending}"
     return rf"{words}|\p{{N}}{{1,{max_digits}}}| ?[^\s\p{{L}}\p{{N}}]+[\r\n/]*|{_SPACES}"
 
 
 @dataclass(frozen=True, slots=True)
 class PretokenizerRules:
-    """The pre-tokenization rules of one family of vocabularies."""
-
     pattern: str | None = None
     """The regular expression for one piece, or None for GPT-2's."""
     single_digits: bool = False
@@ -54,15 +52,13 @@ SPLITS = {
     "gpt-2": PretokenizerRules(),
     **dict.fromkeys(("smollm", "refact"), PretokenizerRules(single_digits=True)),
     **dict.fromkeys(
-        ("llama-bpe", "llama3", "llama-v3"), PretokenizerRules(_word_pattern(3), whole_pieces=True, adds_bos=True)
+        ("llama-bpe", "llama3", "llama-v3"), PretokenizerRules(_words(3), whole_pieces=True, adds_bos=True)
     ),
-    **dict.fromkeys(("smaug-bpe", "dbrx"), PretokenizerRules(_word_pattern(3))),
-    **dict.fromkeys(("qwen2", "deepseek-r1-qwen"), PretokenizerRules(_word_pattern(1))),
-    "qwen35": PretokenizerRules(_word_pattern(1, r"\p{L}\p{M}")),
-    **dict.fromkeys(("tekken", "pixtral"), PretokenizerRules(_cased_word_pattern(1), whole_pieces=True, adds_bos=True)),
-    **dict.fromkeys(
-        ("gpt-4o", "llama4"), PretokenizerRules(_cased_word_pattern(3, f"{_CONTRACTION}?"), whole_pieces=True)
-    ),
+    **dict.fromkeys(("smaug-bpe", "dbrx"), PretokenizerRules(_words(3))),
+    **dict.fromkeys(("qwen2", "deepseek-r1-qwen"), PretokenizerRules(_words(1))),
+    "qwen35": PretokenizerRules(_words(1, r"\p{L}\p{M}")),
+    **dict.fromkeys(("tekken", "pixtral"), PretokenizerRules(_cased_words(1), whole_pieces=True, adds_bos=True)),
+    **dict.fromkeys(("gpt-4o", "llama4"), PretokenizerRules(_cased_words(3, f"{_CONTRACTION}?"), whole_pieces=True)),
 }
 
 

@@ -71,21 +71,19 @@ class ChatTokenizer:
     ) -> None:
         self._tokenizer = tokenizer
         self.file_digest = file_digest
-        self._added_tokens = tokenizer.get_added_tokens_decoder()
-        self.special_texts = {i: added.content for i, added in self._added_tokens.items() if added.special}
+        self._added = tokenizer.get_added_tokens_decoder()  # the added tokens, by id
+        self.special_texts = {i: added.content for i, added in self._added.items() if added.special}
         self.vocab_size = tokenizer.get_vocab_size()
         self.eos_ids = tuple(dict.fromkeys(eos_ids))
         model = tokenizer.model
         has_spaces = model.token_to_id(gguf_vocabulary.SPACE) is not None
         self._is_sentencepiece = isinstance(model, models.BPE) and model.byte_fallback and has_spaces
-        self.pieces = pieces or [self._token_bytes(token, model.id_to_token(token)) for token in range(self.vocab_size)]
+        self.pieces = pieces or [self._piece(token, model.id_to_token(token)) for token in range(self.vocab_size)]
         self.max_token_bytes = self._find_max_token_bytes()
         self.named_tokens = dict(special_tokens)
         self.template_source = template
         self.has_chat_template = bool(template)
-        markers = find_markers(
-            (added.content for added in self._added_tokens.values()), template, special_tokens.values()
-        )
+        markers = find_markers((added.content for added in self._added.values()), template, special_tokens.values())
         self._control = ControlText(self.special_texts.values(), markers)
         self._template = ChatTemplate(template, special_tokens, self._control.uncover) if template else None
         self._plain_tokenizers = {at_start: _without_added_tokens(tokenizer, at_start) for at_start in (True, False)}
@@ -116,23 +114,21 @@ class ChatTokenizer:
         tokenizer.readout = self.readout
         return tokenizer.with_system_prompt(self.default_system_prompt)
 
-    def _token_bytes(self, token: int, text: str | None) -> bytes:
-        if token in self._added_tokens:
-            text = self._added_tokens[token].content
+    def _piece(self, token: int, text: str | None) -> bytes:
+        if token in self._added:
+            text = self._added[token].content
         if text is None or token in self.special_texts:
             return b""
         if self._is_sentencepiece:
             return _BYTE_PIECES.get(text) or text.replace(gguf_vocabulary.SPACE, " ").encode()
         try:
-            return (
-                text.encode() if token in self._added_tokens else text.translate(_BYTE_BY_CHARACTER).encode("latin-1")
-            )
+            return text.encode() if token in self._added else text.translate(_BYTE_BY_CHARACTER).encode("latin-1")
         except UnicodeEncodeError:  # not every character stands for a byte
             return text.encode()
 
     def _find_max_token_bytes(self) -> int:
         """Return the maximum number of bytes of text that one token can stand for."""
-        longest = max([*map(len, self.pieces), *(len(added.content.encode()) for added in self._added_tokens.values())])
+        longest = max([*map(len, self.pieces), *(len(added.content.encode()) for added in self._added.values())])
         return longest * (1 if self._tokenizer.normalizer is None else _NORMALIZED_BYTES)
 
     def encode(self, text: str, add_special: bool = False) -> list[int]:
@@ -148,7 +144,7 @@ class ChatTokenizer:
         splitter = Tokenizer(models.WordLevel({"": 0}, unk_token=""))
         if self._tokenizer.pre_tokenizer is not None:
             splitter.pre_tokenizer = self._tokenizer.pre_tokenizer
-        splitter.add_tokens([added for added in self._added_tokens.values() if not added.special])
+        splitter.add_tokens([added for added in self._added.values() if not added.special])
         return str(splitter.to_str())
 
     def decode_bytes(self, ids: Sequence[int]) -> bytes:
@@ -235,7 +231,7 @@ class ChatTokenizer:
         stretch_start_char = 0
         stretch_start_token = 0
         for index, (token, (token_start_char, token_end_char)) in enumerate(zip(tokens, encoding.offsets, strict=True)):
-            if token in self._added_tokens:
+            if token in self._added:
                 stretch_text = text[stretch_start_char:token_start_char]
                 ids += self._encode_stretch(stretch_text, tokens[stretch_start_token:index], stretch_start_char == 0)
                 ids.append(token)
@@ -247,9 +243,9 @@ class ChatTokenizer:
 
     def _encode_stretch(self, text: str, ids: list[int], at_start: bool) -> list[int]:
         """Return `ids`, the stretch's tokens so far, or encode it again as plain text if it has covered characters."""
-        return (
-            _encode(self._plain_tokenizers[at_start], self._control.uncover(text), False) if has_covers(text) else ids
-        )
+        if not has_covers(text):
+            return ids
+        return _encode(self._plain_tokenizers[at_start], self._control.uncover(text), add_special=False)
 
     def _with_special(self, ids: list[int]) -> list[int]:
         """Add the tokens that the tokenizer puts around a text, such as BOS."""

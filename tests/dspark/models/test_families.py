@@ -18,7 +18,7 @@ from dspark.native import step_library
 from dspark.targets.loading import load_for_serving
 from dspark.targets.outline import open_outline
 from dspark.targets.source import open_target
-from dspark.training.writing_targets import TorchCorpusTarget
+from dspark.training.writing_targets import TorchWriting
 from tests.dspark.models.family_cases import CASES, architecture_of, published_config, random_model
 from tests.dspark.models.gguf_files import convert
 from tests.dspark.models.tiny_qwen4 import VARIANTS as QWEN4_VARIANTS
@@ -82,7 +82,7 @@ def test_logits_of_prefill_decode_and_verify(case, reference, sources, dtype, co
 def test_logits_in_lockstep(reference, sources):
     """This is how `dspark train` writes its corpus."""
     model = load_target(sources[0], device="cpu", dtype=torch.float32)
-    writing = TorchCorpusTarget(model, 1, 48, [0])
+    writing = TorchWriting(model, 1, 48, [0])
     with torch.inference_mode():
         rows = [writing.step([token], [position]).logits for position, token in enumerate(TOKENS)]
     assert error(torch.cat(rows), reference) < 2e-5

@@ -118,4 +118,4 @@ def test_no_drafter_is_trained_for_a_target_with_a_hole(packed_pair, tmp_path):
     with pytest.raises(ModelConfigError, match="is damaged"):
         run.train(options)
     assert not options.output.exists()
-    assert run._Run(replace(options, allow_zero_weights=True))
+    assert run._TrainingRun(replace(options, allow_zero_weights=True))

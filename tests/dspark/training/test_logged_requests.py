@@ -29,7 +29,7 @@ from dspark.training.prompt_file import read_prompt_file
 from dspark.training.report import write_report
 from dspark.training.request_file import read_request_file
 from dspark.training.served_answers import ServedChats
-from dspark.training.writing_targets import PackedCorpusTarget, TorchCorpusTarget
+from dspark.training.writing_targets import PackedWriting, TorchWriting
 from dspark_spark.engine.api import Delta
 from dspark_spark.http import EndpointSettings, build_app
 from dspark_spark.monitoring.metrics import ServerMetrics
@@ -278,7 +278,7 @@ def test_long_prompts_keep_the_taps_of_the_window_and_train_on_what_is_served(so
     assert len(shard["tap_codes"]) == sum(len(answer.taps()) for answer in answers) - 3 * window.opening
 
 
-@pytest.mark.parametrize("engine", [PackedCorpusTarget, TorchCorpusTarget])
+@pytest.mark.parametrize("engine", [PackedWriting, TorchWriting])
 def test_a_system_prompt_is_computed_once_for_all_rows(source, tmp_path, monkeypatch, engine):
     system_prompts = [{"role": "system", "content": letter * 300} for letter in "xy"]
     records = [
@@ -295,7 +295,7 @@ def test_a_system_prompt_is_computed_once_for_all_rows(source, tmp_path, monkeyp
 
     monkeypatch.setattr(engine, "read", count_and_read)
     packed = PackedTarget(source.config, dict(source.stored()))
-    model = packed if engine is PackedCorpusTarget else load_target(source, device="cpu", dtype=torch.float32)
+    model = packed if engine is PackedWriting else load_target(source, device="cpu", dtype=torch.float32)
     answers = write_corpus(source, tmp_path, records, 64, model=model, rows=8, max_answer=8)
     assert len(answers) == 8
     assert 2 * 300 < len(prefilled_tokens) < 3 * 300

@@ -58,7 +58,7 @@ class LlamaEmbeddingModel(EmbeddingModel):
     def ram_bytes(self) -> int:
         offloads_all_layers = self._settings.gpu_layers < 0
         is_in_vram = offloads_all_layers and any(not gpu.shares_memory for gpu in self.gpus)
-        return self._count_attention_mask_bytes() if is_in_vram else self._count_device_bytes()
+        return self._count_mask_bytes() if is_in_vram else self._count_device_bytes()
 
     @property
     def kernels(self) -> str:
@@ -131,11 +131,9 @@ class LlamaEmbeddingModel(EmbeddingModel):
             head_size = self._read_size("attention.key_length", hidden_size // heads)
             kv_width = 2 * self._read_size("attention.head_count_kv", heads) * head_size
             kv_values = self._max_pass_tokens * self._read_size("block_count") * kv_width
-        return (
-            self.weight_bytes + activations * _FP32_BYTES + kv_values * _FP16_BYTES + self._count_attention_mask_bytes()
-        )
+        return self.weight_bytes + activations * _FP32_BYTES + kv_values * _FP16_BYTES + self._count_mask_bytes()
 
-    def _count_attention_mask_bytes(self) -> int:
+    def _count_mask_bytes(self) -> int:
         return self._micro_batch_tokens * self._max_pass_tokens * (_FP32_BYTES + _FP16_BYTES)
 
     def _read_size(self, name: str, default: int | None = None) -> int:

@@ -88,8 +88,6 @@ def _advise_on_cpu_kernels(placement: Offload | None) -> str | None:
 
 
 class LlamaCppEngine(ModelEngine):
-    """The engine that loads a GGUF as a `LlamaCppTarget`."""
-
     dtype = PACKED
 
     def __init__(self, source: TargetSource, options: ModelEngineOptions) -> None:

@@ -75,7 +75,6 @@ class _RangeCutter:
         return self._staging
 
     def unstage(self) -> None:
-        """Release the staged cells."""
         if self._staged_range is not None:
             # `forget_undeclared` would zero the cells that have no other owner, one write to the device at a time.
             self._context.share(self._staging, self._scratch)

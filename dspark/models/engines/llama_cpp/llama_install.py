@@ -42,11 +42,11 @@ class LlamaBuildBackend:
     """The program that compiles its kernels."""
     toolkit: str = ""
     """The product that includes the compiler, as messages name it."""
-    compiler_folder: str = ""
+    home: str = ""
     """The compiler's usual folder, which is searched if it is not on the PATH."""
 
     def find_compiler(self) -> str | None:
-        return shutil.which(self.compiler) or shutil.which(self.compiler, path=self.compiler_folder)
+        return shutil.which(self.compiler) or shutil.which(self.compiler, path=self.home)
 
     def can_build(self) -> bool:
         return not self.compiler or bool(self.find_compiler())

@@ -109,9 +109,8 @@ def _ask_cached(
     with path.open("rb") as file:  # `files_digest` does not cover all of a header with a large vocabulary
         header_digest = hashlib.sha256(file.read(1 << 24)).hexdigest()
     release = library.PINNED + user_build.identify()
-    key = hashlib.sha256(
-        json.dumps([_PROBE_VERSION, release, files_digest, header_digest, question]).encode()
-    ).hexdigest()
+    key_parts = [_PROBE_VERSION, release, files_digest, header_digest, question]
+    key = hashlib.sha256(json.dumps(key_parts).encode()).hexdigest()
     cache_file = user_folder("cache") / "llama.cpp" / key
     with suppress(OSError, ValueError):
         answer = json.loads(cache_file.read_bytes())
@@ -239,10 +238,9 @@ def _main(path: str, question: str, *arguments: str) -> None:
             vocabulary.tokenize(_EVERY_BYTE)
             _print_answer({"tokens": len(vocabulary.pieces())})
         else:
-            _examine_model(
-                Path(path),
-                LlamaLoadSettings(key_type=arguments[0], value_type=arguments[1], flash_attention=arguments[2]),
-            )
+            key_type, value_type, flash_attention = arguments
+            setup = LlamaLoadSettings(key_type=key_type, value_type=value_type, flash_attention=flash_attention)
+            _examine_model(Path(path), setup)
     except ModelConfigError as error:
         _print_answer({"refusal": str(error)})
 

@@ -42,8 +42,6 @@ class RecurrentCheckpoint(NamedTuple):
 
 @dataclass(slots=True)
 class _SlotContents:
-    """What is known about the contents of one slot."""
-
     tokens: list[int] = field(default_factory=list)
     has_state: bool = True
     """Whether llama.cpp holds the state after the slot's KV entries, which may be fewer than its tokens."""
@@ -53,10 +51,7 @@ class _SlotContents:
 
 
 class RecurrentSlots(LlamaKvSlots):
-    """Slots with a recurrent state each, which can be rolled back by up to `rollback` positions.
-
-    `slots` is the number of slots, and `length` the most positions in each.
-    """
+    """`slots` slots of up to `length` positions, whose states can be rolled back by up to `rollback` positions."""
 
     _trailing_array_count = 1  # the tokens
 
@@ -235,13 +230,8 @@ class RecurrentSlots(LlamaKvSlots):
         tokens = self._sequences[slot].tokens
         check_position(slot, position, len(tokens))
         state_position = self._roll_back(slot, position)
-        replay = SlotChunk(
-            slot,
-            state_position,
-            tokens[state_position:position],
-            replayed=position - state_position,
-            images=self._images[slot],
-        )
+        replayed = tokens[state_position:position]
+        replay = SlotChunk(slot, state_position, replayed, replayed=len(replayed), images=self._images[slot])
         self._run(LlamaPasses(self.context), [replay])
 
     def _run(self, passes: LlamaPasses, chunks: Sequence[SlotChunk]) -> None:

@@ -106,11 +106,9 @@ class LlamaLoadSettings:
 
 def _parse_tensor_split(text: str) -> tuple[float, ...]:
     try:
-        proportions = tuple(map(float, re.split("[,/]+", text))) if text else ()
+        shares = tuple(map(float, re.split("[,/]+", text))) if text else ()
     except ValueError:
-        proportions = (math.nan,)  # this fails the check below
-    if proportions and not (
-        len(proportions) <= MAX_DEVICES and min(proportions) >= 0 and 0 < sum(proportions) < math.inf
-    ):
+        shares = (math.nan,)  # this fails the check below
+    if shares and not (len(shares) <= MAX_DEVICES and min(shares) >= 0 and 0 < sum(shares) < math.inf):
         raise ModelConfigError(option="--tensor-split", value=text, remedy="give a share for each GPU, such as 3,1")
-    return proportions
+    return shares

@@ -8,12 +8,8 @@ cut anywhere, as in SmolVLM.
 
 The spans' positions and sizes are saved with a cached prefix, so that translation still works after a restore.
 
-Two limits follow from llama.cpp:
-
-- With Qwen4, it hashes the first two image tokens of every micro-batch with the text before the image. So the logits
-  after an image depend slightly on `--ubatch-size`, as they do in `llama-server`, but not in the packed engine.
-- An MTP head counts each image token as one position, which can lower its acceptance after an image but does not change
-  the text.
+With Qwen4, llama.cpp hashes the first two image tokens of every micro-batch with the text before the image, so later
+logits depend slightly on `--ubatch-size`. An MTP head counts every image token, which can lower its acceptance.
 """
 
 from collections.abc import Iterator, Sequence

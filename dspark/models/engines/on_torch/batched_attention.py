@@ -137,9 +137,8 @@ def blocks_of(segments: Sequence[Segment], *, padded: bool = True) -> list[Atten
     prefill_batches: list[AttentionBatch] = []
     for segment_index, segment in sorted(enumerate(segments), key=lambda numbered: numbered[1].slot):
         width = len(segment.tokens)
-        segment_batch = AttentionBatch(
-            (segment_index,), range(segment.slot, segment.slot + 1), width, segment.start + width
-        )
+        slots = range(segment.slot, segment.slot + 1)
+        segment_batch = AttentionBatch((segment_index,), slots, width, segment.start + width)
         batches = decode_batches if width <= MAX_DECODE_TOKENS else prefill_batches
         needs_new_batch = not batches or segment.slot in batches[-1].among
         if needs_new_batch or (

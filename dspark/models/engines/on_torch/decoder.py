@@ -83,9 +83,8 @@ class TargetModel:
         self.config = config
         self.device = torch.device(device)
         self.dtype = dtype
-        weights = joined_weights(
-            config, weights.items() if isinstance(weights, Mapping) else weights, self.device, dtype
-        )
+        named_weights = weights.items() if isinstance(weights, Mapping) else weights
+        weights = joined_weights(config, named_weights, self.device, dtype)
         self.staging = DeviceStaging(self.device, grows=True)
         self._embedding_scale = torch.tensor(config.embedding_scale, dtype=dtype).item()  # rounded, as in training
         self._embedding_norm = Norm(None, config.rms_eps) if config.embedding_norm else None
@@ -175,15 +174,13 @@ class TargetModel:
         recurrence: Recurrence | None,
     ) -> tuple[Tensor, Tensor | None, Tensor]:
         """Return the last hidden states, the taps, and whether all are finite. `lay_out`'s reordering is undone."""
-        device_inputs = lay_out(cache, segments, logit_rows, self.staging, recurrence.tables if recurrence else ())
+        inputs = lay_out(cache, segments, logit_rows, self.staging, recurrence.tables if recurrence else ())
         if recurrence:
-            recurrence.place(device_inputs.extra_arrays, device_inputs.places)
-        x, taps = self.run_layers(
-            device_inputs.ids, device_inputs.positions, device_inputs.attention, tap_layers, recurrence
-        )
-        output_states = x[device_inputs.logit_indices]
+            recurrence.place(inputs.extra_arrays, inputs.places)
+        x, taps = self.run_layers(inputs.ids, inputs.positions, inputs.attention, tap_layers, recurrence)
+        output_states = x[inputs.logit_indices]
         if taps is not None:
-            taps = taps[device_inputs.places]
+            taps = taps[inputs.places]
         return output_states, taps, x.isfinite().all()
 
     def _run_hyper_connections(
@@ -259,6 +256,5 @@ class TargetModel:
         if self._share is None or (local_ids := self._share.embedded) is None:
             return self.embed[ids]
         clamped_ids = ids.clamp(local_ids.start, local_ids.stop - 1)
-        return self._share.ranks.sum_tensor(
-            self.embed[clamped_ids - local_ids.start].masked_fill_((clamped_ids != ids)[:, None], 0)
-        )
+        local_rows = self.embed[clamped_ids - local_ids.start].masked_fill_((clamped_ids != ids)[:, None], 0)
+        return self._share.ranks.sum_tensor(local_rows)

@@ -71,7 +71,6 @@ class TorchLogits(DeviceLogits):
         row_indices, ids = self._top_k_staging.upload(np.array(rows), np.array(tokens))
         row_logits = self._logits[row_indices]
         token_logits = row_logits.gather(1, ids[:, None])
-        values, larger_counts = self._top_k_staging.download(
-            token_logits[:, 0].float(), (row_logits > token_logits).sum(-1)
-        )
+        device_counts = (row_logits > token_logits).sum(-1)
+        values, larger_counts = self._top_k_staging.download(token_logits[:, 0].float(), device_counts)
         return list(zip(values.tolist(), larger_counts.tolist(), strict=True))

@@ -60,14 +60,9 @@ class TorchEngine(DecoderEngine):
 
     def weight_bytes(self) -> float:
         shapes = target_shapes(self.source.config)
-        fp4_bytes_by_name = {
-            name: stored_bytes(tensor.kind, tensor.shape)
-            for name, tensor in self.source.stored()
-            if stays_quantized(name, tensor)
-        }
-        return sum(
-            fp4_bytes_by_name.get(name) or self._element_bytes * math.prod(shape) for name, shape in shapes.items()
-        )
+        stored = self.source.stored()
+        fp4_bytes = {name: stored_bytes(item.kind, item.shape) for name, item in stored if stays_quantized(name, item)}
+        return sum(fp4_bytes.get(name) or self._element_bytes * math.prod(shape) for name, shape in shapes.items())
 
     def _load(self, positions: int | None, share: RankShare | None) -> Target:
         from dspark.models.engines.on_torch.target import TorchTarget

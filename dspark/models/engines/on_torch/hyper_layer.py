@@ -84,11 +84,7 @@ class HyperLayer:
         self._ngrams = NgramLayer(config, weights) if has_ngrams else None
         self._attention_mixer = HyperConnectionMixer(config, "attention_mixer", weights)
         is_recurrent = config.is_recurrent(index)
-        self._attention = (
-            _DeltaNetAttention(config, index, weights)
-            if is_recurrent
-            else _BlockSparseAttention(config, index, weights, rope)
-        )
+        self._attention = _DeltaNet(config, index, weights) if is_recurrent else _Sparse(config, index, weights, rope)
         self._mlp_mixer = HyperConnectionMixer(config, "mlp_mixer", weights)
         self._feed_forward = (Mlp if config.experts is None else MoeLayer)(config, weights, ranks)
 
@@ -103,7 +99,7 @@ class HyperLayer:
         return inject(streams, self._feed_forward(mlp_input), write_gates), attention_input
 
 
-class _DeltaNetAttention:
+class _DeltaNet:
     def __init__(self, config: DecoderConfig, index: int, weights: LayerWeights) -> None:
         assert config.delta_net is not None
         self._layer = DeltaLayer(config.delta_net, index, weights)
@@ -113,7 +109,7 @@ class _DeltaNetAttention:
         return self._layer(x, inputs.recurrence)
 
 
-class _BlockSparseAttention:
+class _Sparse:
     def __init__(self, config: DecoderConfig, index: int, weights: LayerWeights, rope: RopeTable) -> None:
         assert config.indexer is not None
         self._indexer = BlockIndexer(config.indexer, index, weights, rope)

@@ -112,10 +112,8 @@ class KVCache:
     def save(self, slot: int, count: int, start: int = 0) -> Saved:
         """Copy the positions [start, count) of a slot to host memory."""
         saved.check_range(start, count, self.length)
-        return [
-            saved.encode_header(start, count, slot in self.spoiled),
-            host_copies.copy_to_host(self._layer_views(slot, start, count)),
-        ]
+        header = saved.encode_header(start, count, slot in self.spoiled)
+        return [header, host_copies.copy_to_host(self._layer_views(slot, start, count))]
 
     def restore(self, copy: Saved, slot: int, count: int, start: int = 0) -> None:
         """Load the positions [start, count) of a slot from `copy`, which `save` returned."""
@@ -123,9 +121,8 @@ class KVCache:
         saved.check_range(start, count, self.length)
         saved.check_saved_range(saved_start, saved_end, start, count)
         destinations = self._layer_views(slot, start, count)
-        parts = host_copies.view_as_tensors(
-            copy[1], [(len(buffer), saved_end - start, buffer.shape[2]) for buffer in destinations], self.dtype
-        )
+        shapes = [(len(buffer), saved_end - start, buffer.shape[2]) for buffer in destinations]
+        parts = host_copies.view_as_tensors(copy[1], shapes, self.dtype)
         if self.recurrent:
             self.recurrent.forget(slot)
         for buffer, part in zip(destinations, parts, strict=True):

@@ -37,9 +37,7 @@ class _PaddedBatch:
         self._stretches = stretches
         self._history_tokens = cache.net.convolution - 1
         self._width = max(stretch.end - stretch.state_position for stretch in stretches)
-        tables_by_stretch = [
-            self._build_index_tables(stretch_index, stretch) for stretch_index, stretch in enumerate(stretches)
-        ]
+        tables_by_stretch = [self._build_index_tables(index, stretch) for index, stretch in enumerate(stretches)]
         self.tables = [np.concatenate(parts, axis=1) for parts in zip(*tables_by_stretch, strict=True)]
 
     def _build_index_tables(self, stretch_index: int, stretch: RecurrentSegmentWork) -> list[np.ndarray]:
@@ -58,15 +56,11 @@ class _PaddedBatch:
         old_positions = np.arange(max(stretch.state_position - history_tokens, 0), stretch.start)
         new_positions = np.arange(stretch.start, end)
         stored_positions = np.arange(max(rollback_floor - history_tokens, stretch.start), end)
+        pass_indices = new_positions - stretch.start + stretch.row
+        output_indices = new_positions - stretch.state_position + stretch_index * self._width
         return [
             np.stack([old_positions + input_offset, stretch.slot * ring_rows + old_positions % ring_rows]),
-            np.stack(
-                [
-                    new_positions + input_offset,
-                    new_positions - stretch.start + stretch.row,
-                    new_positions - stretch.state_position + stretch_index * self._width,
-                ]
-            ),
+            np.stack([new_positions + input_offset, pass_indices, output_indices]),
             np.stack([stored_positions + input_offset, stretch.slot * ring_rows + stored_positions % ring_rows]),
             np.array([[stretch.slot], [stretch.state_position], [rollback_floor - stretch.state_position]]),
         ]
@@ -78,9 +72,8 @@ class _PaddedBatch:
         self._slots, state_positions, absorbed_counts = stretch_table
         self._rows = rows if new_indices is None else new_indices[rows]
         self._starts_from_zero = (state_positions == 0).view(-1, 1, 1, 1)
-        self._is_absorbed = (
-            torch.arange(self._width, device=rows.device)[:, None] < absorbed_counts.view(-1, 1, 1, 1)
-        ).float()
+        token_indices = torch.arange(self._width, device=rows.device)[:, None]
+        self._is_absorbed = (token_indices < absorbed_counts.view(-1, 1, 1, 1)).float()
 
     def run(self, layer: int, new_inputs: Tensor, convolve: Convolve, outputs: Tensor) -> None:
         states = self._cache.states[layer]
@@ -93,9 +86,8 @@ class _PaddedBatch:
         if new_inputs.device.type == "cpu":
             batch_outputs = _run_on_cpu(states, rows, *self._stretches)
         else:
-            batch_outputs, states[self._slots] = chunked(
-                states[self._slots].masked_fill_(self._starts_from_zero, 0), rows, self._is_absorbed
-            )
+            initial_states = states[self._slots].masked_fill_(self._starts_from_zero, 0)
+            batch_outputs, states[self._slots] = chunked(initial_states, rows, self._is_absorbed)
         outputs[self._rows] = batch_outputs.transpose(1, 2).flatten(0, 1)[self._output_indices]
 
 
@@ -132,13 +124,10 @@ class Recurrence:
         self._segments = segments
         self._stretches = cache.begin(segments)
         max_batched_tokens = CHUNK if cache.states.device.type != "cpu" else 0
-        short_stretches = [
-            stretch for stretch in self._stretches if stretch.end - stretch.state_position <= max_batched_tokens
-        ]
-        single_stretch_batches = [
-            [stretch] for stretch in self._stretches if stretch.end - stretch.state_position > max_batched_tokens
-        ]
-        self._batches = [_PaddedBatch(cache, batch) for batch in (short_stretches, *single_stretch_batches) if batch]
+        short_stretches = [work for work in self._stretches if work.end - work.state_position <= max_batched_tokens]
+        long_stretches = [work for work in self._stretches if work.end - work.state_position > max_batched_tokens]
+        self._batches = [_PaddedBatch(cache, short_stretches)] if short_stretches else []
+        self._batches += [_PaddedBatch(cache, [stretch]) for stretch in long_stretches]
         self.tables = [table for batch in self._batches for table in batch.tables]
 
     def place(self, tables: Sequence[Tensor], new_indices: Tensor | None = None) -> None:

@@ -65,28 +65,20 @@ class RecurrentCache:
 
         The slots count as empty until `finish`, because a failed pass leaves some layers ahead of the others.
         """
-        work_items = []
+        planned = []
         row = 0
         for segment, (state_position, rollback_floor) in zip(segments, self._tracker.plan(segments), strict=True):
-            work_items.append(
-                RecurrentSegmentWork(
-                    segment.slot,
-                    state_position,
-                    segment.start,
-                    rollback_floor,
-                    segment.start + len(segment.tokens),
-                    row,
-                )
-            )
+            end = segment.start + len(segment.tokens)
+            planned.append(RecurrentSegmentWork(segment.slot, state_position, segment.start, rollback_floor, end, row))
             row += len(segment.tokens)
             self.forget(segment.slot)
-        return work_items
+        return planned
 
-    def finish(self, segments: Sequence[Segment], work_items: Sequence[RecurrentSegmentWork]) -> None:
-        """Record that a pass has succeeded. `work_items` is what `begin` returned for the segments."""
+    def finish(self, segments: Sequence[Segment], planned: Sequence[RecurrentSegmentWork]) -> None:
+        """Record that a pass has succeeded. `planned` is what `begin` returned for the segments."""
         if self.ngram_context:
             self.ngram_context.commit(segments)
-        for work in work_items:
+        for work in planned:
             self._tracker.reset(work.slot, work.rollback_floor, work.end)
 
     def forget(self, slot: int, keep: int = 0) -> None:

@@ -23,8 +23,6 @@ from dspark.models.segments import Segment
 
 
 class BlockIndexer:
-    """The indexer of one attention layer."""
-
     def __init__(self, indexer: IndexerConfig, layer: int, weights: LayerWeights, rope: RopeTable) -> None:
         self._indexer = indexer
         self._layer = layer
@@ -55,11 +53,9 @@ class BlockIndexer:
             return
         raw_keys_by_block = torch.unflatten(raw_keys, 0, (-1, block_tokens))[completed_blocks].float()
         means = reduce(torch.add, raw_keys_by_block.unbind(1)) / block_tokens
-        first_positions = (
-            torch.arange(completed_blocks.start, completed_blocks.stop, device=cache.device) * block_tokens
-        )
+        block_indices = torch.arange(completed_blocks.start, completed_blocks.stop, device=cache.device)
         normed = self._k_norm(means.to(cache.dtype))
-        block_keys[completed_blocks] = rotate(normed[:, None], *self._rope.at(first_positions))[:, 0]
+        block_keys[completed_blocks] = rotate(normed[:, None], *self._rope.at(block_indices * block_tokens))[:, 0]
 
 
 class SparseAttention:
@@ -119,9 +115,8 @@ class SparseAttention:
             is_incomplete = positions[:complete_blocks] >= (positions[start:, None] + 1) // block_tokens
             scores = _score_blocks(queries, block_keys[:complete_blocks]).masked_fill_(is_incomplete, -torch.inf)
             is_kept = is_incomplete.scatter(1, best_blocks(scores, self._indexer.budget_blocks), True)
-            is_visible[:, : complete_blocks * block_tokens] &= (
-                is_kept[..., None].expand(-1, -1, block_tokens).flatten(1)
-            )
+            is_position_kept = is_kept[..., None].expand(-1, -1, block_tokens).flatten(1)
+            is_visible[:, : complete_blocks * block_tokens] &= is_position_kept
         return torch.zeros_like(is_visible, dtype=self._cache.dtype).masked_fill_(~is_visible, -torch.inf)
 
 

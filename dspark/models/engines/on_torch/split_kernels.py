@@ -148,8 +148,9 @@ def attend(
     out = q.new_empty((rows, heads * head_dim))
     with torch.cuda.device(q.device):  # Triton launches on the current one
         tensors = q, keys, values, slots, latest, bounds, sums, peaks, masses
-        scalars = q.stride(0), length, window, keys_per_part, scale
-        attend_to_parts[tiles, part_count, requests](*tensors, *scalars, **constants, **OPTIONS)
+        attend_to_parts[tiles, part_count, requests](
+            *tensors, q.stride(0), length, window, keys_per_part, scale, **constants, **OPTIONS
+        )
         merge_parts[rows, heads](
             sums, peaks, masses, sinks, out, part_count, **merge_sizes(head_dim, constants["WIDE"]), **OPTIONS
         )

@@ -43,15 +43,16 @@ class DeviceStaging:
         self._is_gpu = self.device.type != "cpu"
         self._is_uploading = False
         self._allocate_upload_buffers(up)
-        self._download_buffer = self._allocate_pinned(down if self._is_gpu else 0)
+        self._download_buffer = self._host(down if self._is_gpu else 0)
 
     @torch.inference_mode(False)  # a tensor from inference mode could not be written outside it
-    def _allocate_pinned(self, size: int) -> Tensor:
+    def _host(self, size: int) -> Tensor:
+        """Allocate a buffer in host memory, which is pinned for a GPU."""
         return torch.empty(size, dtype=torch.uint8, pin_memory=self._is_gpu and size > 0)
 
     @torch.inference_mode(False)
     def _allocate_upload_buffers(self, size: int) -> None:
-        self._host_upload_buffer = self._allocate_pinned(size)
+        self._host_upload_buffer = self._host(size)
         self._device_upload_buffer = (
             torch.empty(size, dtype=torch.uint8, device=self.device) if self._is_gpu else self._host_upload_buffer
         )
@@ -92,7 +93,7 @@ class DeviceStaging:
         """Start copying tensors to the host. The returned tensors are valid once the caller has synchronised."""
         size = aligned_bytes(*(tensor.nbytes for tensor in tensors))
         if size > len(self._download_buffer):
-            self._download_buffer = self._allocate_pinned(self._grown_size(size, len(self._download_buffer)))
+            self._download_buffer = self._host(self._grown_size(size, len(self._download_buffer)))
         return tuple(
             self._download_buffer[span].view(tensor.dtype).view(tensor.shape).copy_(tensor, non_blocking=True)
             for tensor, span in zip(tensors, _aligned_slices(tensor.nbytes for tensor in tensors), strict=True)

@@ -6,7 +6,6 @@ from dspark.models.files.target_source import TargetSource
 
 
 def check_unrotated(source: TargetSource) -> None:
-    """Raise ModelConfigError for a target with a Hadamard rotation."""
     if source.config.hadamard_rotation:
         raise ModelConfigError(
             f"{source.name} has {hadamard.DESCRIPTION}, which torch does not compute: use the packed engine on a CPU, "

@@ -14,21 +14,19 @@ RELATIVE_TOLERANCE = 0.05
 """The tolerance, relative to the result's norm. It is far above bf16's rounding, and far below an indexing error."""
 
 
-def objection(
-    run_kernels: Callable[[], Tensor], run_reference: Callable[[], Tensor], fallback_warning: str
-) -> str | None:
+def objection(kernels: Callable[[], Tensor], reference: Callable[[], Tensor], fallback_warning: str) -> str | None:
     """Return why the Triton kernels cannot be used, or None if their result agrees with the reference.
 
-    `run_kernels` must import Triton itself. A failure is logged once, followed by `fallback_warning`.
+    `kernels` and `reference` compute the same result. A failure is logged once, followed by `fallback_warning`.
     """
     try:
-        actual = run_kernels()
+        actual = kernels()
     except ImportError:
         reason = f"Triton is not installed ({install_command('triton')})"
     except Exception as error:  # Triton's compiler, the C compiler and the driver each raise their own types
         reason = f"Triton does not run here ({type(error).__name__}: {' '.join(str(error).split())[:200]})"
     else:
-        expected = run_reference().float()
+        expected = reference().float()
         if (actual - expected).norm() <= RELATIVE_TOLERANCE * expected.norm():
             return None
         reason = "Triton's kernels give wrong results here"

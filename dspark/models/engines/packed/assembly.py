@@ -160,7 +160,6 @@ class NetworkBuilder:
         return int(padded_copy.ctypes.data)
 
     def _fill_embedding_and_head(self, network: Network, names: CheckpointTensorNames) -> None:
-        """Fill the fields that belong to no layer."""
         if connections := self._config.hyper_connections:
             network.stream_count = connections.streams
         if names.head not in self._stored:  # of several pipeline stages, only the last has these tensors
@@ -191,9 +190,8 @@ class NetworkBuilder:
         if config.weightless_qk_norm:
             layer.q_norm = layer.k_norm = self._store_fp32_copy(np.ones(sizes.head_dim))
         layer.v_norm = self._store_fp32_copy(np.ones(sizes.head_dim)) if config.value_norm else None
-        layer.output_scale = (
-            as_floats(self._stored[f"{prefix}layer_scalar.weight"]).item() if config.layer_scalars else 1
-        )
+        scalar_name = f"{prefix}layer_scalar.weight"
+        layer.output_scale = as_floats(self._stored[scalar_name]).item() if config.layer_scalars else 1
         for field, name in _MATRICES.items():
             if f"{prefix}{name}.weight" in self._stored:
                 heads = {"q": config.heads, "k": sizes.kv_heads}.get(field, 0)

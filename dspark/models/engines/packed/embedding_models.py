@@ -47,7 +47,7 @@ from dspark.native.step_library import BLOCK
 
 DEFAULT_PASS_TOKENS = 512
 _ACTIVATION_BYTES_PER_HIDDEN_UNIT = 90
-_KV_ELEMENT_BYTES = 2
+_KV_BYTES = 2  # of one element
 
 type _ComputeStates = Callable[[Sequence[TokenSequence]], Sequence[Floats]]
 """A function that returns the last hidden states of each input. It may leave out tokens that are not pooled."""
@@ -251,9 +251,7 @@ class _DecoderModel(_PackedModel[DecoderConfig]):
 
     @property
     def ram_bytes(self) -> int:
-        description = ModelDescription.of_decoder(
-            self._config, _KV_ELEMENT_BYTES, compiled=True, positions=self.max_context
-        )
+        description = ModelDescription.of_decoder(self._config, _KV_BYTES, compiled=True, positions=self.max_context)
         # The slot of a pass's n-th longest input never holds more than an n-th of the pass.
         lengths = [self.max_context, *(self.pass_tokens // n + BLOCK for n in range(2, MAX_PASS_INPUTS + 1))]
         cache_bytes = sum(lengths) * description.position_bytes + MAX_PASS_INPUTS * description.slot_bytes
@@ -268,7 +266,7 @@ class _DecoderModel(_PackedModel[DecoderConfig]):
             max_positions=self.max_context,
             narrow=has_int8_activations,
             threads=self._options.threads,
-            kv_bytes=_KV_ELEMENT_BYTES,
+            kv_bytes=_KV_BYTES,
             int16_kv=has_int8_activations and not self._config.indexer,
         )
         return _DecoderStates(target, self.max_context, self.pass_tokens, self.pooling).compute

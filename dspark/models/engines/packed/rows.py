@@ -113,11 +113,8 @@ class PackedKvRows:
                 slot_offset = array[slot].ctypes.data - address_of(self._memory)
                 stripe_bytes, position_bytes = array.strides[1:3]
                 for stripe_offset in range(slot_offset, slot_offset + array[slot].nbytes, stripe_bytes):
-                    commit(
-                        self._memory,
-                        stripe_offset + committed_positions * position_bytes,
-                        (end - committed_positions) * position_bytes,
-                    )
+                    offset = stripe_offset + committed_positions * position_bytes
+                    commit(self._memory, offset, (end - committed_positions) * position_bytes)
             self._committed_positions[slot] = end
 
     def views(self, slot: int, start: int, end: int) -> list[np.ndarray]:
@@ -173,9 +170,8 @@ class PackedKvRows:
     def _split_saved(self, data: Bytes, start: int, end: int) -> list[np.ndarray]:
         """Return the saved bytes of each array. Raises ValueError unless `data` has the size for these positions."""
         count = _count_padded(start, end, self._saved_unit_positions)
-        return saved.split_arrays(
-            data, [((array.shape[1], count, *array.shape[3:]), array.dtype) for array in self._arrays]
-        )
+        layouts = [((array.shape[1], count, *array.shape[3:]), array.dtype) for array in self._arrays]
+        return saved.split_arrays(data, layouts)
 
     def _toggle_key_offset(self, data: Bytes, start: int, end: int) -> None:
         for keys in self._split_saved(data, start, end)[: self._key_array_count]:

@@ -24,19 +24,17 @@ class PackedStates:
     """The recurrent states of all slots, whose addresses go into `c_cache`. A slot takes memory on first use."""
 
     def __init__(self, config: DecoderConfig, slots: int, c_cache: KvCache, columns: int) -> None:
-        delta_net = config.delta_net
-        assert delta_net is not None
+        net = config.delta_net
+        assert net is not None
         self.tracker = RollbackTracker(slots)
         self._slots = slots
         self._columns = columns
-        self._key_dim = delta_net.key_dim
+        self._key_dim = net.key_dim
         self._allocations: list[Memory] = []
-        layers = len(delta_net.layers)
-        self._states = self._allocate(
-            layers * delta_net.value_heads * delta_net.key_dim * delta_net.value_dim, huge=True
-        )
-        c_cache.delta_ring_rows = MAX_REPLAY_TOKENS + delta_net.convolution - 1
-        inputs = self._allocate_ring(c_cache.delta_ring_rows, layers * (delta_net.channels + 2 * delta_net.value_heads))
+        layers = len(net.layers)
+        self._states = self._allocate(layers * net.value_heads * net.key_dim * net.value_dim, huge=True)
+        c_cache.delta_ring_rows = MAX_REPLAY_TOKENS + net.convolution - 1
+        inputs = self._allocate_ring(c_cache.delta_ring_rows, layers * (net.channels + 2 * net.value_heads))
         c_cache.delta_states = self._states.ctypes.data
         c_cache.delta_inputs = inputs.ctypes.data
         # Each ring is [slots, rows, ...], and stores a position in the row position % rows. It holds the positions that

@@ -34,9 +34,7 @@ from dspark.models.segments import Segment
 from dspark.models.shapes import check_target
 from dspark.native.step_library import INSTRUCTIONS, PANEL_COLUMNS
 
-_INT8_PROJECTIONS = frozenset(
-    {"q", "k", "v", "out", "gate", "up", "down", "attention_gate", "qkv", "z", "mixer", "ngrams"}
-)
+_PROJECTIONS = frozenset({"q", "k", "v", "out", "gate", "up", "down", "attention_gate", "qkv", "z", "mixer", "ngrams"})
 """The projections that may have 8-bit activations. Sparse attention's indexer is left out.
 
 Its rounding would change which positions a token attends to.
@@ -48,7 +46,7 @@ def _list_int8_matrices(head: StoredTensor) -> frozenset[str]:
 
     A Q8_0 LM head keeps 16 bits. It would cause a third of the logits' error, which only such precise weights reveal.
     """
-    return _INT8_PROJECTIONS if packed_kind(head) == gguf.GGMLQuantizationType.Q8_0 else _INT8_PROJECTIONS | {"head"}
+    return _PROJECTIONS if packed_kind(head) == gguf.GGMLQuantizationType.Q8_0 else _PROJECTIONS | {"head"}
 
 
 class PackedTarget:
@@ -208,9 +206,8 @@ class PackedTarget:
         logit_rows: Sequence[int] | None = None,
     ) -> PassResult:
         """Run all segments, in several native passes if one is too long for the ring buffers."""
-        if isinstance(rings := cache.states, PackedRings) and any(
-            len(segment.tokens) > self.config.ring_spare_tokens for segment in segments
-        ):
+        rings = cache.states
+        if isinstance(rings, PackedRings) and any(len(s.tokens) > self.config.ring_spare_tokens for s in segments):
             rings.tracker.plan(segments)  # this raises for a bad segment before the first pass changes anything
             return self._run_passes(cache, rings.passes(segments), tap_layers, logit_rows)
         return self._network.run(cache, segments, tap_layers=tap_layers, logit_rows=logit_rows, with_argmax=True)
@@ -219,9 +216,8 @@ class PackedTarget:
         self, cache: PackedCache, passes: list[list[Segment]], taps: Sequence[int], logit_rows: Sequence[int] | None
     ) -> PassResult:
         """Run several passes, and join their results. Each result is copied, since the next pass overwrites it."""
-        pass_bounds = list(
-            accumulate((sum(len(segment.tokens) for segment in segments) for segments in passes), initial=0)
-        )
+        token_counts = (sum(len(segment.tokens) for segment in segments) for segments in passes)
+        pass_bounds = list(accumulate(token_counts, initial=0))
         logit_indices = np.arange(pass_bounds[-1]) if logit_rows is None else np.array(logit_rows, np.int64)
         if not ((logit_indices >= 0) & (logit_indices < pass_bounds[-1])).all():
             raise ValueError(f"logits are asked of a row outside the {pass_bounds[-1]} of the pass")
@@ -231,9 +227,8 @@ class PackedTarget:
             logit_orders.append(np.flatnonzero((logit_indices >= start) & (logit_indices < end)))
             rows = (logit_indices[logit_orders[-1]] - start).tolist()
             result = self._network.run(cache, segments, tap_layers=taps, logit_rows=rows, with_argmax=True)
-            pass_outputs.append(
-                (result.logits.copy(), result.taps.copy(), result.hidden.copy(), np.array(result.best, np.int64))
-            )
+            argmaxes = np.array(result.best, np.int64)
+            pass_outputs.append((result.logits.copy(), result.taps.copy(), result.hidden.copy(), argmaxes))
         logits, all_taps, hidden, argmax_ids = map(np.concatenate, zip(*pass_outputs, strict=True))
         order = np.argsort(np.concatenate(logit_orders))
         hidden = hidden[order]

@@ -158,9 +158,8 @@ class Panels:
         unit_rows = math.lcm(head_rows, step_library.BLOCK)  # whole heads and whole panels
         if isinstance(tensor.storage, StackedTensors) and tensor.storage.rows % unit_rows == 0:
             unit_rows = tensor.storage.rows  # an expert that two pieces share would be converted twice
-        rows_per_piece = unit_rows * max(
-            1, _PIECE_BYTES // max(packed_bytes(format_id, (unit_rows, inputs)) for format_id in (kind, tensor.kind))
-        )
+        unit_bytes = max(packed_bytes(format_id, (unit_rows, inputs)) for format_id in (kind, tensor.kind))
+        rows_per_piece = unit_rows * max(1, _PIECE_BYTES // unit_bytes)
         matrix.out_features = 0
         for start in range(0, rows or 1, rows_per_piece):
             piece = tensor.rows(slice(start, start + rows_per_piece))

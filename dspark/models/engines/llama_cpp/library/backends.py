@@ -42,9 +42,8 @@ def query_memory(device: int) -> tuple[int, int]:
 def gpus() -> list[EngineDevice]:
     """Return the GPUs that take layers. As in llama.cpp, integrated GPUs count only without a discrete GPU."""
     all_devices = devices()
-    return [device for device in all_devices if device.kind == "gpu"] or [
-        device for device in all_devices if device.kind == "igpu"
-    ]
+    discrete_gpus = [device for device in all_devices if device.kind == "gpu"]
+    return discrete_gpus or [device for device in all_devices if device.kind == "igpu"]
 
 
 def _read_string(function: str, handle: int) -> str:

@@ -58,8 +58,6 @@ class ImageInput(NamedTuple):
 
 
 class LlamaEmbd(ctypes.Structure):
-    """The C structure `llama_embd`."""
-
     _fields_ = (("data", c_void_p), ("rows", c_size_t), ("width", c_size_t))
 
 

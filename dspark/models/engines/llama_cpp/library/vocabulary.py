@@ -101,9 +101,5 @@ def _end_tokens(vocab: Any) -> list[tuple[int, str]]:
         return []
     infill_separator_ids = {getattr(api, f"llama_vocab_fim_{name}")(vocab) for name in ("pad", "rep", "sep")}
     infill_separator_ids -= {api.llama_vocab_eos(vocab), api.llama_vocab_eot(vocab)}
-    tokens = range(api.llama_vocab_n_tokens(vocab))
-    return [
-        (token, _spelling(vocab, token))
-        for token in tokens
-        if is_end(vocab, token) and token not in infill_separator_ids
-    ]
+    end_ids = (token for token in range(api.llama_vocab_n_tokens(vocab)) if is_end(vocab, token))
+    return [(token, _spelling(vocab, token)) for token in end_ids if token not in infill_separator_ids]

@@ -111,13 +111,11 @@ class RpcProxy:
         if not 0 < device_count <= MAX_DEVICES:
             raise ConnectionError(f"it has {device_count} devices")
         for number in range(device_count):
-            free_bytes, total_bytes = wire.U64_PAIR.unpack(
-                self._server.call(RpcCommand.GET_DEVICE_MEMORY, wire.U32.pack(number))
-            )
+            reply = self._server.call(RpcCommand.GET_DEVICE_MEMORY, wire.U32.pack(number))
+            free_bytes, total_bytes = wire.U64_PAIR.unpack(reply)
             name = self.name if device_count == 1 else f"{self.name}/{number}"
-            devices.append(
-                EngineDevice(name, self.name, RAM if flags & wire.IS_RAM else "gpu", free_bytes, total_bytes, RPC)
-            )
+            kind = RAM if flags & wire.IS_RAM else "gpu"
+            devices.append(EngineDevice(name, self.name, kind, free_bytes, total_bytes, RPC))
         return hello, devices
 
     def _run(self) -> None:
@@ -176,9 +174,8 @@ class RpcProxy:
                 return
             header = tensor + b"\1" + offset  # `cache_flag` asks the lender to store the data
             chunks = iter([data])
-        self._unless_lost(
-            self._server.write, wire.REQUEST_HEADER.pack(RpcCommand.SET_TENSOR, len(header) + size), header
-        )
+        request_header = wire.REQUEST_HEADER.pack(RpcCommand.SET_TENSOR, len(header) + size)
+        self._unless_lost(self._server.write, request_header, header)
         for chunk in chunks:
             self._unless_lost(self._server.write, chunk)
         self.sent_bytes += size

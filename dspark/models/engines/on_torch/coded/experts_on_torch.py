@@ -90,9 +90,8 @@ class OneByOne:
             inputs = x[rows]
             expert = expert_id - self._expert_ids.start
             activations = self._gating(self._multiply(0, expert, inputs), self._multiply(1, expert, inputs))
-            total.index_add_(
-                0, rows, self._multiply(2, expert, activations) * weights[rows, top_k_indices, None].float()
-            )
+            outputs = self._multiply(2, expert, activations)
+            total.index_add_(0, rows, outputs * weights[rows, top_k_indices, None].float())
         return total
 
 
@@ -115,14 +114,11 @@ class DenseGpuExperts:
         routing_weights = (chosen_mask * weights.float()).sum(2, keepdim=True)
         expert_groups: Sequence[Tensor | slice]
         if chosen.numel() < expert_count:
-            expert_groups = torch.split(
-                chosen_mask.flatten(1).sum(1).topk(chosen.numel()).indices.sort().values, self._experts_per_piece
-            )
+            busiest_experts = chosen_mask.flatten(1).sum(1).topk(chosen.numel()).indices.sort().values
+            expert_groups = torch.split(busiest_experts, self._experts_per_piece)
         else:  # all experts run, and slices avoid the copy that a gather would make
-            expert_groups = [
-                slice(start, start + self._experts_per_piece)
-                for start in range(0, expert_count, self._experts_per_piece)
-            ]
+            starts = range(0, expert_count, self._experts_per_piece)
+            expert_groups = [slice(start, start + self._experts_per_piece) for start in starts]
         total = torch.zeros(x.shape, device=x.device)
         gate, up, down = self._matrices
         for experts in expert_groups:

@@ -73,16 +73,12 @@ def expand(
     start = tl.load(bounds + expert)
     end = tl.load(bounds + expert + 1)
     while start < end:
-        sorted_indices = start + tl.arange(0, CHOICES)
-        rows = x + tl.load(choices + sorted_indices, sorted_indices < end, 0) // k * INPUTS
-        gate = tl.minimum(
-            _product(gate_codes, gate_scales, gate_bias, outputs, rows, sorted_indices < end, INPUTS, STEP), limit
-        )
-        up = tl.clamp(
-            _product(up_codes, up_scales, up_bias, outputs, rows, sorted_indices < end, INPUTS, STEP), -limit, limit
-        )
+        order = start + tl.arange(0, CHOICES)
+        rows = x + tl.load(choices + order, order < end, 0) // k * INPUTS
+        gate = tl.minimum(_product(gate_codes, gate_scales, gate_bias, outputs, rows, order < end, INPUTS, STEP), limit)
+        up = tl.clamp(_product(up_codes, up_scales, up_bias, outputs, rows, order < end, INPUTS, STEP), -limit, limit)
         gated = gate * tl.sigmoid(gate * (slope + cubic * gate * gate)) * (up + offset)
-        tl.store(between + sorted_indices[None, :] * OUTPUTS + band[:, None], gated, (sorted_indices < end)[None, :])
+        tl.store(between + order[None, :] * OUTPUTS + band[:, None], gated, (order < end)[None, :])
         start += CHOICES
 
 
@@ -98,13 +94,11 @@ def contract(
     start = tl.load(bounds + expert)
     end = tl.load(bounds + expert + 1)
     while start < end:
-        sorted_indices = start + tl.arange(0, CHOICES)
-        choice = tl.load(choices + sorted_indices, sorted_indices < end, 0)
-        result = _product(
-            codes, scales, bias, outputs, between + sorted_indices * INPUTS, sorted_indices < end, INPUTS, STEP
-        )
+        order = start + tl.arange(0, CHOICES)
+        choice = tl.load(choices + order, order < end, 0)
+        result = _product(codes, scales, bias, outputs, between + order * INPUTS, order < end, INPUTS, STEP)
         result *= tl.load(weights + choice).to(tl.float32)[None, :]
-        tl.store(parts + choice[None, :] * OUTPUTS + band[:, None], result, (sorted_indices < end)[None, :])
+        tl.store(parts + choice[None, :] * OUTPUTS + band[:, None], result, (order < end)[None, :])
         start += CHOICES
 
 
@@ -116,9 +110,7 @@ def sizes(inputs: int, outputs: int) -> dict[str, int]:
 
 # The wrapper shows this call to torch function modes, which record or count the calls of a pass.
 @torch.overrides.wrap_torch_function(lambda x, *others: (x,))
-def _launch_kernels(
-    x: Tensor, weights: Tensor, choices: Tensor, bounds: Tensor, matrices: Stacked, gating: Gating
-) -> Tensor:
+def _launch(x: Tensor, weights: Tensor, choices: Tensor, bounds: Tensor, matrices: Stacked, gating: Gating) -> Tensor:
     gate, up, down = matrices
     expert_count, intermediate_size, _ = gate.weights.shape
     rows, k = weights.shape
@@ -149,7 +141,7 @@ class ExpertSum:
     def __call__(self, x: Tensor, chosen: Tensor, weights: Tensor) -> Tensor:
         experts, choices = chosen.flatten().sort(stable=True)
         bounds = torch.searchsorted(experts, self._expert_ids)
-        parts: Tensor = _launch_kernels(
+        parts: Tensor = _launch(
             x.contiguous(), weights.float().contiguous(), choices, bounds, self._matrices, self._gating
         )
         return parts.sum(1)

@@ -129,5 +129,5 @@ def test_real_sizes_take_the_compiled_products_on_torchs_threads():
     assert isinstance(fp8_linear(*cases.fp8(8, 1024), "cpu", torch.float32), on_cpu.CodedCpuProduct)
     assert isinstance(bf16_linear(np.zeros((8, 256), np.uint16), "cpu", torch.float32), on_cpu.CodedCpuProduct)
     assert isinstance(fp8_linear(*cases.fp8(8, 1280, 32), "cpu", torch.float32, 32), on_cpu.CodedCpuProduct)
-    assert isinstance(CodedExperts(cases.experts(1, 64, 32), 0, LIMIT, "cpu", torch.float32)._sum, on_cpu.ExpertSum)
+    assert isinstance(CodedExperts(cases.experts(1, 64, 32), 0, LIMIT, "cpu", torch.float32)._compute, on_cpu.ExpertSum)
     assert bool(openmp._find_gomp_parallel()) == torch.backends.openmp.is_available()

@@ -36,7 +36,7 @@ def interpret():
         held, launches = cases.experts(4, width, inner)[first:], set()
         with FakeCuda() as gpu:
             experts = CodedExperts(held, first, cases.LIMIT, "cuda", dtype)
-            assert isinstance(experts._sum, on_triton.ExpertSum)
+            assert isinstance(experts._compute, on_triton.ExpertSum)
             for rows, count in (1, 4), (40, 5):
                 x, chosen, weights = cases.routed(rows, width, count, 3)
                 given = x.to("cuda", dtype), chosen.cuda(), weights.cuda()
@@ -60,7 +60,7 @@ def interpret():
         apart, masked_because = device_check.attention_error("cuda", torch.float32, 2, 1, 40, 600, True)
     assert masked_because is None
     assert apart < 1e-5
-    assert split_kernels.division(8, 8192, 32, 64) == (32, 256)  # Qwen3-8B verifies one request in 8 * 32 programs
+    assert split_kernels.divide_keys(8, 8192, 32, 64) == (32, 256)  # Qwen3-8B verifies one request in 8 * 32 programs
     interpret_small_steps()
 
 

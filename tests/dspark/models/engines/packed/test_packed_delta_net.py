@@ -104,7 +104,7 @@ def test_a_segment_without_its_state_is_refused_and_spoils_nothing():
 def test_a_slot_that_starts_again_forgets_a_state_that_is_not_finite():
     model = packed()
     wanted, kept = whole(model), model.new_cache(1, 128)
-    for memory in kept.states._memories:
+    for memory in kept.states._allocations:
         np.frombuffer(memory, np.float32)[:] = np.nan
     assert np.array_equal(model.forward(kept, [Segment(0, 0, TOKENS)]).logits, wanted)
 
