@@ -1,7 +1,7 @@
 """Runs dspark's real worker, the process that hosts a drafter, under the wire protocol's conformance harness.
 
-Its drafters are tiny random models that are generated for the run. *Taps* are the target's hidden states that a drafter
-reads, and *facts* are the model identities that the harness needs for the handshake.
+Its drafters are tiny random models that are generated for the run. A *testee* is the implementation under test.
+*Facts* are what the harness must know for the handshake: the secret, and the model identities (`compatibility`).
 """
 
 import tempfile
@@ -19,7 +19,7 @@ from dspark_proto.transports import PeerFrame
 
 WORKER_EPOCH = 77
 """The id of the worker's process, which a real worker draws at random."""
-_PEER = b"harness"
+_HARNESS_PEER_ID = b"harness"
 
 
 class WorkerLike(Protocol):
@@ -42,18 +42,18 @@ class WorkerStateMachine:
         return []
 
     def receive(self, frame: bytes, now_ns: int) -> list[bytes]:
-        """Process a frame, and return the replies. Drafting waits for `expire`."""
-        self._worker.receive([PeerFrame(_PEER, memoryview(frame))], now_ns)
+        """Process a frame, and return the replies. The worker drafts only when `expire` is called."""
+        self._worker.receive([PeerFrame(_HARNESS_PEER_ID, memoryview(frame))], now_ns)
         return self._take_sent_frames()
 
     def expire(self, now_ns: int) -> list[bytes]:
-        """Draft, and let timers run."""
+        """Draft for the pending requests, run the timers that are due, and return the frames that the worker sent."""
         self._worker.draft_pending()
         self._worker.expire(now_ns)
         return self._take_sent_frames()
 
     def held(self) -> dict[str, int]:
-        """Report nothing, since the harness asks a worker with STATS."""
+        """Report no leaked resources, since the harness asks a worker for those with a STATS message."""
         return {}
 
     def _take_sent_frames(self) -> list[bytes]:
@@ -68,7 +68,7 @@ class _TinyDrafter:
     facts: Facts
     max_depth: int
 
-    def worker(self, worker_class: Callable[..., WorkerLike], facts: Facts) -> WorkerStateMachine:
+    def new_worker(self, worker_class: Callable[..., WorkerLike], facts: Facts) -> WorkerStateMachine:
         """Return a new worker that uses the secret in ``facts``."""
         parameters = HelloParameters(
             facts.compatibility,
@@ -76,8 +76,8 @@ class _TinyDrafter:
             max_slots=4,
             max_depth=self.max_depth,
             max_in_flight=4,
-            dense_rows=True,
-            bare_tokens=True,
+            dense_rows=True,  # allow draft distributions over the whole vocabulary
+            bare_tokens=True,  # allow context that has only token ids, without hidden states
             versions=spoken_versions(facts.compatibility, drafter=True, allow_v1=True),
             authentication=facts.authentication,
         )
@@ -86,7 +86,7 @@ class _TinyDrafter:
 
 @lru_cache(maxsize=1)
 def _tiny_drafters() -> tuple[_TinyDrafter, _TinyDrafter]:
-    """Return two tiny drafters: a block drafter that reads taps, and the tiny target as a draft model."""
+    """Return a DSpark block drafter, which reads target hidden states (taps), and the target as its own draft model."""
     from dspark.drafters import draft_model
     from dspark.drafters.blocks.dspark_checkpoint import CheckpointSpec
     from dspark.drafters.blocks.on_torch.drafter import DrafterCheckpoint
@@ -107,16 +107,17 @@ def _tiny_drafters() -> tuple[_TinyDrafter, _TinyDrafter]:
         network = checkpoint.network(load_embedding(source), max_positions=512)
         identity = CheckpointSpec(drafter, checkpoint.config).compatibility(source, tokenizer_hash(source.tokenizer()))
         spec = draft_model.read(str(target), source.config)
-        without_taps = spec.compatibility(source, identity.tokenizer_hash)
+        model_identity = spec.compatibility(source, identity.tokenizer_hash)
         model, _ = load_for_serving(source, device="cpu", dtype="fp32", max_positions=512)
     new_block_drafter = partial(BlockDrafter, network, checkpoint.draft_ids, slots=4, length=512)
 
     def new_model_drafter() -> ModelDrafter:
-        return ModelDrafter(ModelContexts(model, 4, 512), spec.vocab_size, spec.vocab_size, draft_model.STOP_BELOW)
+        contexts = ModelContexts(model, slots=4, capacity=512)
+        return ModelDrafter(contexts, spec.vocab_size, spec.vocab_size, draft_model.STOP_BELOW)
 
     return (
         _TinyDrafter(new_block_drafter, Facts(identity, version_1=True), checkpoint.config.block_size),
-        _TinyDrafter(new_model_drafter, Facts(without_taps, deterministic=True), spec.max_depth),
+        _TinyDrafter(new_model_drafter, Facts(model_identity, deterministic=True), spec.max_depth),
     )
 
 
@@ -129,35 +130,32 @@ def _tiny_mtp_drafter() -> _TinyDrafter:
     from dspark.targets.identity import tokenizer_hash
     from dspark.targets.outline import open_outline
 
-    folder = tempfile.TemporaryDirectory(prefix="dspark-conformance-")  # `load` keeps the folder alive
+    folder = tempfile.TemporaryDirectory(prefix="dspark-conformance-")  # it lives as long as the closure `load`
     target = open_outline(str(tiny_hybrid.write(Path(folder.name))))
-    spec = mtp.inside(folder.name, target)
+    spec = mtp.inside(folder.name, target)  # describes the target's built-in MTP head
 
     def load() -> Any:
-        return mtp.load(Path(mtp.name_of(folder.name)), target, LoadSettings("cpu", "fp32", 4, 512))
+        return mtp.load(Path(mtp.name_of(folder.name)), target, LoadSettings("cpu", "fp32", slots=4, length=512))
 
     facts = Facts(spec.compatibility(target, tokenizer_hash(target.tokenizer())), deterministic=True)
     return _TinyDrafter(load, facts, spec.max_depth)
 
 
 def worker_peers(worker_class: Callable[..., WorkerLike]) -> tuple[Peer, ...]:
-    """Return the workers to test: without a secret, with a secret, with a draft model, and with an MTP head.
-
-    Each connection gets a new worker.
-    """
+    """Return the workers to test: a block drafter without and with a secret, a draft model, and an MTP head."""
     block_drafter, model_drafter = _tiny_drafters()
     mtp_drafter = _tiny_mtp_drafter()
 
     def make_testee(transport: str, facts: Facts) -> Testee:
-        def make() -> WorkerStateMachine:
-            tiny = next(
+        def new_worker() -> WorkerStateMachine:  # called for each connection
+            tiny_drafter = next(
                 drafter
                 for drafter in (block_drafter, model_drafter, mtp_drafter)
                 if drafter.facts.compatibility == facts.compatibility
             )
-            return tiny.worker(worker_class, facts)
+            return tiny_drafter.new_worker(worker_class, facts)
 
-        return InProcess(Role.DRAFTER, facts, make, transport)
+        return InProcess(Role.DRAFTER, facts, new_worker, transport)
 
     variants = [
         block_drafter.facts,

@@ -1,7 +1,7 @@
 """Asks the Hugging Face hub for a repository's listing (a commit's files) and for byte ranges of a file.
 
-The *client* is the library huggingface_hub, which adds the token and waits out rate limits. It is imported only where
-it is needed, since that takes most of a second.
+The *client* is the library huggingface_hub, which adds the token and waits out rate limits.
+It is imported inside the functions that need it, since the import takes most of a second.
 """
 
 import errno
@@ -17,17 +17,17 @@ from dspark.hub import cache_digests, proxies
 
 TIMEOUT_S = 30.0
 MAX_TIMEOUT_S = 24 * 3600.0
-"""The bound on the timeouts in the environment. The HTTP client fails on values that are meant as no limit."""
+"""The cap on timeouts from environment variables. The HTTP library fails on huge values that stand for no limit."""
 RETRY_S = 1.0
 PUBLIC_TIMEOUT_S = 5.0
-"""The timeout of a request without a token, whose caller has another source for the bytes."""
+"""The timeout of a request without a token. It is short, since the caller has another source for the bytes."""
 MAX_REFUSED_URLS = 3
 """The number of signed URLs in a row that the CDN may refuse before a download fails."""
 _BUSY_STATUSES = (408, 429, 500, 502, 503, 504)
 """The HTTP statuses after which a request with `patient=True` is retried."""
 
 Cause = Literal["gated", "unknown name", "refused", "limit", "silence", "outage", "proxy", "full", "read-only", "other"]
-"""The kind of a failure. "limit" is a rate limit, "silence" a timeout, and "full" and "read-only" are the disk's."""
+"""The kind of a failure. "limit" is a rate limit, and "silence" a timeout. "full" and "read-only" refer to the disk."""
 _DISK_CAUSES: dict[int | None, Cause] = {
     **dict.fromkeys((errno.ENOSPC, errno.EDQUOT), "full"),
     **dict.fromkeys((errno.EROFS, errno.EACCES, errno.ENOTDIR), "read-only"),
@@ -35,7 +35,7 @@ _DISK_CAUSES: dict[int | None, Cause] = {
 
 
 class HubError(Exception):
-    """A failed request or download, as two strings, so that a child process can pass it to its parent."""
+    """A failed request or download. It holds only two strings, so that a child process can send it to its parent."""
 
     def __init__(self, cause: Cause, reason: str) -> None:
         super().__init__(reason)
@@ -93,12 +93,12 @@ def get(
 ) -> Iterator[Any]:
     """Send a GET, and yield the response.
 
-    An unreachable hub is not retried, so that an offline start does not wait. With `patient`, a busy hub is retried.
+    With `patient`, a busy hub is retried. An unreachable hub is never retried, so that an offline start does not wait.
     A `public` request has no token. With `is_download`, the client's HF_HUB_DOWNLOAD_TIMEOUT can lengthen the timeout.
     """
     from huggingface_hub import constants, utils
 
-    proxies.normalize_environment()
+    proxies.normalize_environment()  # the HTTP library refuses proxy variables with socks://
     timeout_s = PUBLIC_TIMEOUT_S if public else TIMEOUT_S
     if is_download:
         timeout_s = min(max(timeout_s, constants.HF_HUB_DOWNLOAD_TIMEOUT), MAX_TIMEOUT_S)
@@ -118,12 +118,10 @@ def get(
 
 
 def listing(repository: str, revision: str | None = None, *, patient: bool = True) -> CommitListing:
-    """Return a repository's commit and files.
-
-    With `patient`, a busy hub is retried. The client's `model_info` does not do that, and fails on some mirrors.
-    """
+    """Return the commit that `revision` names, and its files. With `patient`, a busy hub is retried."""
     from huggingface_hub import constants
 
+    # The client's `model_info` is not used, because it does not retry, and fails on some mirrors.
     revision_path = f"/revision/{quote(revision, safe='')}" if revision else ""
     with get(f"{constants.ENDPOINT}/api/models/{repository}{revision_path}?blobs=True", {}, patient=patient) as reply:
         info = json.loads(reply.read())
@@ -143,8 +141,8 @@ def _parse_file_entry(entry: dict[str, Any]) -> HubFile:
         digest = lfs.get("sha256")
     else:
         digest = entry.get("blobId") if (size or 0) <= cache_digests.MAX_NON_LFS_BYTES else None
-    is_known = size and cache_digests.DIGEST.fullmatch(digest or "")
-    return HubFile(entry["rfilename"], size or 0, digest if is_known else "")
+    has_valid_digest = size and cache_digests.DIGEST.fullmatch(digest or "")
+    return HubFile(entry["rfilename"], size or 0, digest if has_valid_digest else "")
 
 
 def part_of(
@@ -199,7 +197,7 @@ def is_refused_url(error: Exception) -> bool:
 
 
 def diagnosis(error: BaseException) -> HubError:
-    """Classify any error of the client, including the errors of its HTTP library, which it passes on."""
+    """Return the `HubError` that classifies an error of the client, of its HTTP library, or of the disk."""
     from huggingface_hub import errors
 
     if isinstance(error, HubError):

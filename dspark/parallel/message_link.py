@@ -1,7 +1,7 @@
 """Sends and receives the messages of one connection in a thread, so that they travel while the process computes.
 
-Pipeline stages talk to rank 0 in this way. Each direction numbers its frames, so a frame that is lost, repeated or
-reordered ends the `RankGroup`, which is all the processes that share the model.
+Pipeline stages talk to rank 0 in this way. The `RankGroup` is the set of all processes that share the model.
+The messages in each direction are numbered, so a message that is lost, repeated or reordered ends the group.
 """
 
 import selectors
@@ -19,7 +19,7 @@ _MAX_SLEEP_S = 1.0
 
 
 class MessageLink[Message]:
-    """The only user of one of a group's `connections`, until the group ends. Any failure here ends the group.
+    """A thread that has exclusive use of one of a group's connections. Any failure in the thread ends the group.
 
     `on_message` gets each message in the link's thread, and may raise OutOfStepError for an unexpected message.
     `max_message_bytes` may be changed at any time.
@@ -48,23 +48,24 @@ class MessageLink[Message]:
         group.heartbeats.on_end(lambda _reason: self._wake())
 
     def send(self, message: object) -> None:
-        """Queue a message from any thread, without waiting. It must not change afterwards."""
+        """Queue a message from any thread, without waiting. The caller must not modify the message afterwards."""
         self._outbox.append(message)
         self._wake()
 
     def _wake(self) -> None:
-        with suppress(OSError):  # the thread has ended, or has enough bytes to wake it
+        with suppress(OSError):  # the thread has ended, or the socket is already full of wake-up bytes
             self._wake_writer.send(b"!")
 
     def _run(self) -> None:
+        """Exchange messages until the group ends. `together` ends the group on an exception, as does `blame`."""
         group = self._group
         with closing(self._wake_reader), closing(self._wake_writer), suppress(GroupBrokenError), group.together():
             try:
                 self._exchange_messages()
             except OSError as error:
-                group.blame(self._connection.peer, error, self._received_count + 1)
+                group.blame(self._connection.peer, error, step=self._received_count + 1)
             except ValueError, KeyError:
-                group.check()  # the socket was closed after the group's end, while the selector still had it
+                group.check()  # raises if the group has ended, which closes the socket while the selector still has it
                 raise
 
     def _exchange_messages(self) -> None:
@@ -72,11 +73,11 @@ class MessageLink[Message]:
         with self._group.system.selector() as selector:
             selector.register(self._wake_reader, selectors.EVENT_READ)
             selector.register(connection.socket, selectors.EVENT_READ)
-            while self._group.heartbeats.reason is None:
+            while self._group.heartbeats.reason is None:  # `reason` says why the group has ended
                 while self._outbox:
                     self._sent_count += 1
                     connection.post(self._outbox.popleft(), self._sent_count)
-                has_unsent_bytes = connection.advance()
+                has_unsent_bytes = connection.advance()  # sends what the socket takes without blocking
                 events = selectors.EVENT_READ | (selectors.EVENT_WRITE if has_unsent_bytes else 0)
                 if connection.await_frame(timeout_s=0):
                     self._receive()

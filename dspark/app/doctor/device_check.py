@@ -1,16 +1,15 @@
 """Compares a CUDA GPU's results with the CPU's on tiny random models, for `dspark doctor --device cuda`.
 
-`checks.list_torch_checks` names these functions. Each returns what it saw, or raises `MismatchError`. Models compute in
-fp32, where two devices agree closely enough for the same tokens, and once more in bf16, as they are served.
-
-A `Segment(slot, start, tokens)` is one request's part of a forward pass. A *row* in sampling is one position's draft
-distribution, as integer *counts* that sum to `MASS`. A *chain* is one request's draft tokens in a round.
+`checks.list_torch_checks` lists the checks. Each returns a summary for the user, or raises `MismatchError`.
+Models run in fp32, where two devices agree closely enough to give the same tokens, and in bf16, as they are served.
+A `Segment(slot, start, tokens)` is one request's part of a forward pass.
 """
 
 import itertools
 import tempfile
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 
 import numpy as np
@@ -38,22 +37,21 @@ from dspark.targets.source import open_target
 from dspark_workers.device_chain import DeviceSampler
 
 FP32_TOLERANCE = 1e-3
-"""The tolerance in fp32, where another device, or padding, changes the order of the sums."""
+"""The tolerance in fp32, which is needed because another device, or padding, changes the order of the sums."""
 BF16_TOLERANCE = 0.1
 """The tolerance in bf16, relative to the norm of the logits."""
 PROMPTS = ([100, 7, 31], [*range(20, 60)], [5], [*range(200, 212)])
-VOCAB = 151_936
-TOKENS = 24
-"""The number of tokens that each prompt is continued by."""
+VOCAB_SIZE = 151_936
+GENERATED_TOKENS = 24
 DEPTH = 5
 """The number of draft tokens in a round."""
-HEADS = ((8, 2, 128, 0, False), (8, 1, 64, 300, True), (2, 1, 512, 0, False))
+ATTENTION_SHAPES = ((8, 2, 128, 0, False), (8, 1, 64, 300, True), (2, 1, 512, 0, False))
 """Attention shapes as in Qwen3, gpt-oss and Gemma 4: heads, KV heads, head size, window, and whether it has sinks."""
-PASSES = (
+ATTENTION_BATCHES = (
     (Segment(2, 1100, [0]), Segment(0, 0, [0])),
     (Segment(1, 20, [0] * 40), Segment(2, 900, [0] * (DEPTH + 1)), Segment(0, 310, [0] * 2)),
 )
-"""The batches for the check of attention: one of decode tokens, and one that mixes a prefill with verified drafts."""
+"""One batch of decode tokens, and one batch that mixes a prefill with drafts to verify."""
 
 
 def check_greedy_text(device: str) -> str:
@@ -84,7 +82,7 @@ def check_deepseek_drafter(device: str) -> str:
     """Check that the built-in drafter of a tiny DeepSeek-V4 drafts the same on `device` as on the CPU."""
 
     def write(folder: Path) -> None:
-        # Rounding its keys to FP8 would turn a last bit into a visible step.
+        # Rounding the drafter's keys to FP8 would magnify a last-bit difference between the devices.
         random_v4.write(folder, {**random_v4.SMALL, "dspark_round_keys": False}, log=lambda line: None)
 
     with _tiny_target(write) as target:
@@ -102,12 +100,15 @@ def _tiny_target(write: Callable[[Path], object] = write_target) -> Iterator[Pat
 
 
 def rows(device: str) -> str:
-    """Check that the same logits give the same integer draft distributions and draws."""
+    """Check that `device` makes the same *rows* from logits as the CPU, and draws the same tokens from them.
+
+    A row is one position's draft distribution, as integer *counts* that sum to `MASS`.
+    """
     random = np.random.default_rng(0)
     compared_counts = 0
-    # Row i keeps its `entries[i]` likeliest tokens, which are at most `width`.
-    for width, row_count in ((64, 8), (256, 8), (VOCAB, 2)):
-        logits = np.round(16 * random.standard_normal((row_count, VOCAB), np.float32)) / 4  # with many ties
+    # Row i keeps its `entries[i]` likeliest tokens, and `entries[i]` is at most `width`.
+    for width, row_count in ((64, 8), (256, 8), (VOCAB_SIZE, 2)):
+        logits = np.round(16 * random.standard_normal((row_count, VOCAB_SIZE), np.float32)) / 4  # with many ties
         temperatures = random.uniform(0.2, 1.5, row_count)
         random_draws = random.integers(0, MASS, row_count)
         entries = np.append(random.integers(1, width, row_count - 1), width)
@@ -134,35 +135,38 @@ def attention(device: str) -> str:
     """Check attention over contexts so long that the kernel splits their keys, as flash-decoding does."""
     split_notes = set()
     precisions = ((torch.float32, FP32_TOLERANCE), (torch.bfloat16, BF16_TOLERANCE))
-    for head_shape, (dtype, tolerance) in itertools.product(HEADS, precisions):
+    for head_shape, (dtype, tolerance) in itertools.product(ATTENTION_SHAPES, precisions):
         error, unsplit_reason = attention_error(device, dtype, *head_shape)
         if not error < tolerance:
             raise MismatchError(f"heads of {head_shape[2]} in {dtype} differ from the CPU's by {error:.1%}")
         split_notes.add(f"the keys are not split, because {unsplit_reason}" if unsplit_reason else "the keys are split")
-    return f"{len(HEADS)} shapes of heads give the CPU's results; {'; '.join(sorted(split_notes))}"
+    return f"{len(ATTENTION_SHAPES)} shapes of heads give the CPU's results; {'; '.join(sorted(split_notes))}"
 
 
 @torch.inference_mode()
 def attention_error(
     device: str, dtype: torch.dtype, heads: int, kv_heads: int, head_size: int, window: int, has_sinks: bool
 ) -> tuple[float, str | None]:
-    """Return the largest relative error of a token's output against the CPU's, and why any keys were not split."""
-    # One layer with a context of 1,104 tokens. The sizes that attention does not use are 1.
-    config = DecoderConfig(1, 1, 1, heads, kv_heads, head_size, 1, 1e-5, 1104, True, windows=(window,))
-    cpu_cache = KVCache(config, 3, config.max_context, torch.device("cpu"), torch.float32)
-    cache = KVCache(config, 3, config.max_context, torch.device(device), dtype)
+    """Return the largest relative error of a token's attention output, and why keys were not split, or else None."""
+    # Attention does not use the vocabulary size, the hidden size or the intermediate size.
+    one_layer = partial(DecoderConfig, vocab_size=1, hidden_size=1, intermediate_size=1, layers=1, rms_eps=1e-5)
+    config = one_layer(
+        heads=heads, kv_heads=kv_heads, head_dim=head_size, max_context=1104, tied_embeddings=True, windows=(window,)
+    )
+    cpu_cache = KVCache(config, slots=3, length=config.max_context, device=torch.device("cpu"), dtype=torch.float32)
+    cache = KVCache(config, slots=3, length=config.max_context, device=torch.device(device), dtype=dtype)
     random = torch.Generator().manual_seed(0)
     token_errors = []
     staging = DeviceStaging(device, grows=True)
-    for rows, device_tensor in zip((*cpu_cache.keys, *cpu_cache.values), (*cache.keys, *cache.values), strict=True):
-        device_tensor.copy_(rows.normal_(generator=random))
+    for on_cpu, on_device in zip((*cpu_cache.keys, *cpu_cache.values), (*cache.keys, *cache.values), strict=True):
+        on_device.copy_(on_cpu.normal_(generator=random))
     sinks = torch.linspace(0, 8, heads) if has_sinks else None
-    for segments in PASSES:
+    for segments in ATTENTION_BATCHES:
         token_count = sum(len(segment.tokens) for segment in segments)
         q, k, v = (torch.randn(token_count, n, head_size, generator=random) for n in (heads, kv_heads, kv_heads))
-        cpu_output = RaggedAttention(cpu_cache, segments)(0, q, (k, v), sinks)
-        layout = lay_out(cache, segments, None, staging)  # the GPU reorders the tokens, and `places` says where to
-        q, k, v = (rows.to(device, dtype)[layout.places.argsort()] for rows in (q, k, v))
+        cpu_output = RaggedAttention(cpu_cache, segments)(0, q, (k, v), sinks)  # 0 is the layer
+        layout = lay_out(cache, segments, None, staging)  # `layout.places` has each token's index on the GPU
+        q, k, v = (tensor.to(device, dtype)[layout.places.argsort()] for tensor in (q, k, v))
         device_output = layout.attention(0, q, (k, v), None if sinks is None else sinks.to(device))[layout.places].cpu()
         token_errors.append((device_output - cpu_output).norm(dim=1) / cpu_output.norm(dim=1))
     return float(torch.cat(token_errors).max()), cache.split_keys.unused_because
@@ -187,9 +191,8 @@ def _compare_logits_with_cpu(device: str, models: dict[str, DecoderConfig]) -> s
         cpu_logits = _compute_random_model_logits(config, "cpu", torch.float32)
         checks = ((torch.float32, FP32_TOLERANCE, torch.max), (torch.bfloat16, BF16_TOLERANCE, torch.median))
         for dtype, tolerance, statistic in checks:
-            error = statistic(
-                (_compute_random_model_logits(config, device, dtype) - cpu_logits).norm(dim=1) / cpu_logits.norm(dim=1)
-            )
+            device_logits = _compute_random_model_logits(config, device, dtype)
+            error = statistic((device_logits - cpu_logits).norm(dim=1) / cpu_logits.norm(dim=1))
             if not error < tolerance:
                 raise MismatchError(f"logits of a model like {family} in {dtype} differ from the CPU's by {error:.1%}")
     return f"models like {', '.join(models)} give the CPU's logits"
@@ -198,39 +201,39 @@ def _compare_logits_with_cpu(device: str, models: dict[str, DecoderConfig]) -> s
 def _compute_random_model_logits(config: DecoderConfig, device: str, dtype: torch.dtype) -> torch.Tensor:
     """Return a random model's logits for two prompts, and then for a single token.
 
-    That token rolls back two positions, and is routed to fewer experts than there are.
+    That token replaces the first prompt's last two positions, as after rejected drafts, and leaves some experts unused.
     """
     model = TargetModel(config, tiny_experts.random_weights(config), device=device, dtype=dtype)
-    cache = model.new_cache(2, 16)
+    cache = model.new_cache(slots=2, length=16)
     passes = ([Segment(1, 0, range(9), rollback_floor=6), Segment(0, 0, [50])], [Segment(1, 7, [70])])
     return torch.cat([model.forward(cache, segments).logits.float().cpu() for segments in passes])
 
 
 def greedy_text(target: Path, device: str) -> str:
-    """Check that batches which verify one token or several give the text that the CPU decodes token by token."""
+    """Check that `device` gives the CPU's greedy text, both with one token per pass and with several."""
     texts = [list(prompt) for prompt in PROMPTS]
-    cpu_logits = _decode_logits(target, "cpu", "fp32", texts, 1)
+    cpu_logits = _decode_logits(target, "cpu", "fp32", texts, tokens_per_pass=1)
     for tokens_per_pass in (1, DEPTH + 1):
         device_logits = _decode_logits(target, device, "fp32", texts, tokens_per_pass)
         if not np.array_equal(device_logits.argmax(-1), cpu_logits.argmax(-1)):
             raise MismatchError(f"with {tokens_per_pass} tokens per request, the text differs from the CPU's")
-    bf16_logits = _decode_logits(target, device, "bf16", texts, DEPTH + 1)
+    bf16_logits = _decode_logits(target, device, "bf16", texts, tokens_per_pass=DEPTH + 1)
     error = np.linalg.norm(bf16_logits - cpu_logits) / np.linalg.norm(cpu_logits)
     if not error < BF16_TOLERANCE:
         raise MismatchError(f"logits in bf16 differ from the CPU's by {error:.1%}")
-    return f"{len(texts) * TOKENS} tokens are the CPU's; bf16 moves the logits by {error:.1%}"
+    return f"{len(texts) * GENERATED_TOKENS} tokens are the CPU's; bf16 moves the logits by {error:.1%}"
 
 
 def _decode_logits(target: Path, device: str, dtype: str, texts: list[list[int]], tokens_per_pass: int) -> np.ndarray:
-    """Return the logits [texts, TOKENS, vocabulary] after the prompts, computed `tokens_per_pass` at a time.
+    """Return the logits [texts, GENERATED_TOKENS, vocabulary] after the prompts, computed `tokens_per_pass` at a time.
 
-    A text that is too short is continued greedily, in place.
+    If `texts` lack the next token, it is chosen greedily and appended, so later calls read the same texts.
     """
     model, _ = load_for_serving(open_target(str(target)), device=device, dtype=dtype)
-    cache = model.new_cache(len(texts), 128)
+    cache = model.new_cache(slots=len(texts), length=128)
     pass_logits = []
     model.forward(cache, [Segment(slot, 0, prompt) for slot, prompt in enumerate(PROMPTS)], logit_rows=[0])
-    for done_tokens in range(0, TOKENS, tokens_per_pass):
+    for done_tokens in range(0, GENERATED_TOKENS, tokens_per_pass):
         starts = [len(prompt) - 1 + done_tokens for prompt in PROMPTS]
         segments = [
             Segment(slot, start, texts[slot][start : start + tokens_per_pass]) for slot, start in enumerate(starts)
@@ -243,17 +246,17 @@ def _decode_logits(target: Path, device: str, dtype: str, texts: list[list[int]]
 
 
 def rounds(target: Path, drafter: Path, device: str) -> str:
-    """Check that a drafter drafts what it does on the CPU. In bf16, where tokens may differ, it only has to run."""
-    outline = open_outline(str(target))
+    """Check that a drafter's proposals equal the CPU's in fp32. In bf16, where they may differ, it only has to run."""
+    outline = open_outline(str(target))  # the part of the target that a drafter needs
     drafter_kind = kind_of(str(drafter))
     spec = drafter_kind.read(str(drafter), outline.config)
     proposals_by_run = []
     graph_notes = set()
     for run_device, dtype in (("cpu", "fp32"), (device, "fp32"), (device, "bf16")):
-        # No early stop: a CPU ends a sampled chain by another rule than a GPU, which runs all passes anyway.
-        loading = LoadSettings(run_device, dtype, slots=5, length=64, stop_below=0.0)
-        drafting = DraftedRounds(drafter_kind.load(drafter, outline, loading), spec, loading)
-        proposals_by_run.append(drafting.mixed(min(spec.max_depth, DEPTH), rounds=6))
+        # No proposal (chain) ends early, since a CPU does that by another rule than a GPU, which runs all passes.
+        settings = LoadSettings(run_device, dtype, slots=5, length=64, stop_below=0.0)
+        drafting = DraftedRounds(drafter_kind.load(drafter, outline, settings), spec, settings)
+        proposals_by_run.append(drafting.mixed(min(spec.max_depth, DEPTH), rounds=6))  # varied batches
         if run_device != "cpu":
             graph_notes.add(describe_graphs(drafting))
     cpu_proposals, device_proposals, _bf16_proposals = proposals_by_run

@@ -1,7 +1,6 @@
 """The launch backend for Ray: a placement group with a bundle per host, and in each bundle an actor.
 
 The actor starts the host's *agent*, the process that runs the cluster's processes there, and relays its stdio.
-
 The launcher's process owns the placement group and the actors, so Ray removes them when it exits, even by a crash.
 """
 
@@ -29,7 +28,7 @@ class AgentActor:
     """The Ray actor that starts a host's agent, and relays its stdin and stdout."""
 
     async def start(self, argv: list[str]) -> str:
-        """Start the agent's command line, and return the IP address of this node."""
+        """Start the agent with the command line `argv`, and return the IP address of this node."""
         self._channel = await ProcessChannel.start(argv)
         return str(ray.util.get_node_ip_address())
 
@@ -56,14 +55,12 @@ class ActorChannel:
         return bytes(await _await_ray_result(self._actor.read.remote()))
 
     async def close(self) -> None:
-        with suppress(UserError, TimeoutError):
+        with suppress(UserError, TimeoutError):  # the actor waits `CLOSE_S` both before and after killing the agent
             await asyncio.wait_for(_await_ray_result(self._actor.close.remote()), 2 * CLOSE_S)
         ray.kill(self._actor)
 
 
 class RayBackend(LaunchBackend):
-    """The launch backend that reserves a bundle of a Ray placement group for each host."""
-
     async def allocate(self) -> None:
         cluster = self.cluster
         try:
@@ -80,11 +77,12 @@ class RayBackend(LaunchBackend):
 
     def release_host(self, host: str) -> None:
         # Ray frees only whole placement groups. The initial hosts share one, so they stay reserved for reuse.
-        if host not in self.cluster.hosts:
+        if host not in self.cluster.hosts:  # `add_host` gave this host its own placement group
             group, _ = self._bundle_by_host.pop(host)
             ray.util.remove_placement_group(group)
 
     async def _reserve(self, cluster: ClusterSpec, hosts: list[str]) -> None:
+        """Create one placement group with a bundle for each of `hosts`, and wait until Ray has scheduled it."""
         bundles = [
             {"CPU": max(1, cluster.ray.cpus * len(cluster.ranks_on(host))), "GPU": cluster.gpus_on(host)}
             for host in hosts
@@ -111,7 +109,9 @@ class RayBackend(LaunchBackend):
         strategy = PlacementGroupSchedulingStrategy(group, index)
         actor_class = ray.remote(num_cpus=bundle["CPU"], num_gpus=bundle.get("GPU", 0))(AgentActor)
         actor = actor_class.options(scheduling_strategy=strategy).remote()
-        self.hints[host.name] = [await _await_ray_result(actor.start.remote(self.words(host)))]
+        agent_command = self.words(host)
+        node_ip = await _await_ray_result(actor.start.remote(agent_command))
+        self.hints[host.name] = [node_ip]  # helps to choose the host's network interface
         return ActorChannel(actor)
 
 

@@ -1,18 +1,9 @@
 """Decides which models a multi-model server has loaded, and holds each request until its model is loaded.
 
-Each loaded model is a child process, its `ModelServer`. A new child checks its files, *plans* its memory beside the
-other models, waits for a *place*, and loads. A place is a reservation of memory that also counts against --models-max.
-A model that waits for a place is a *newcomer*. Language models and embedding models each have --models-max places, so
-that neither kind evicts the other unless memory is short.
-
-Invariants:
-
-- Each plan sees the memory of all models that have a place, whether they are loaded or still loading.
-- Only the model with the oldest waiting request evicts. It does so after its checks, and while a request waits for it.
-- A model that needs no eviction may overtake a waiting model, but only once, and never takes that model's place.
-- A model with running requests is never unloaded. If all are busy, one is *drained*: its new requests wait.
-- A model that has loaded admits all its waiting requests before it can be drained. So no request waits for ever.
-- A start that has stalled holds up no other model, and loses its place to a model that needs it.
+Each loaded model is a child process, its `ModelServer`. A new child checks its files, makes a *plan* (a test of
+whether it fits in memory beside the other models), waits for a *place*, and loads.
+A place is a reservation of memory that also counts against --models-max. A model that waits for one is a *newcomer*.
+A start that seems to hang has *stalled*. It holds up no other model, and loses its place to a model that needs it.
 """
 
 import asyncio
@@ -36,11 +27,11 @@ from dspark_spark.requests.errors import ApiError, unavailable
 logger = logging.getLogger(__name__)
 
 RESTART_POLICY = RestartPolicy(delays_s=(0, 30, 120, 600, 3600), stable_after_s=600)
-"""How long a model is refused after its crashes and failed loads. The delays are long, since a load may evict."""
+"""How long requests are refused after crashes and failed loads. The delays are long, as a load may evict a model."""
 REFUSAL_DELAY_S = 5
-"""How long a model is refused after a failure before its first plan, which has evicted nothing."""
+"""How long requests are refused if a model fails before its first plan. It is short, as nothing was evicted yet."""
 MAX_STARTING_MODELS = 4
-"""The most models that start at once. Even before its weights, each has a process with a tokenizer."""
+"""The most models that start at once. Even before it loads its weights, each has a process with a tokenizer."""
 _FOLDERS_OF_PATH = re.compile(r"""(?<![^\s'"(=])(?:[A-Za-z]:)?[\\/](?:[^\s\\/]+[\\/])+""")
 """The folders of any absolute path in an error's text, which clients must not see."""
 
@@ -59,7 +50,7 @@ class PooledModelState(StrEnum):
 
 @dataclass(slots=True)
 class _Plan:
-    """The verdict of a starting model's latest plan. It is outdated once the pool's `places_version` has changed."""
+    """The result of a starting model's latest plan. It is outdated once the pool's `places_version` has changed."""
 
     places_version: int
     has_memory: bool
@@ -69,7 +60,7 @@ class _Plan:
 class PooledModel:
     """A model that has been requested. It has a `server` unless it is unloaded."""
 
-    offered: OfferedModel
+    offered: OfferedModel  # the model's name and files
     state: PooledModelState = PooledModelState.UNLOADED
     server: ModelServer | None = None
     waiting: dict[Admission, int] = field(default_factory=dict)
@@ -104,7 +95,7 @@ class PooledModel:
 
     @property
     def is_leaving(self) -> bool:
-        """Whether its process is about to end, on the gateway's behalf or by itself."""
+        """Whether its process is about to end, because the pool unloads it or because it stops by itself."""
         return self.server is not None and (self.state is PooledModelState.UNLOADING or not self.server.is_serving)
 
     @property
@@ -136,8 +127,8 @@ class ModelPool:
         self._arrival_numbers = itertools.count()
         self._changed = asyncio.Event()
         self._places_version = 0
-        """The number of times that a model has got a place, filled it or left it."""
-        self._draining: PooledModel | None = None
+        """The number of times that a model has got a place, finished loading, or given up its place."""
+        self._draining: PooledModel | None = None  # a busy model whose new requests wait, so that it can be evicted
         self._evicting_for: PooledModel | None = None
         self._is_interrupted = False
 
@@ -191,7 +182,7 @@ class ModelPool:
         server = model.server
         if model.state is PooledModelState.LOADING:
             message = f"the model {name!r} was unloaded while it was loading; send the request again"
-            self._cancel_start(model, unavailable(message, "model_unloaded", 1))
+            self._cancel_start(model, unavailable(message, "model_unloaded", retry_after_s=1))
         model.unload_request_count += 1
         try:
             while model.server is server:
@@ -203,7 +194,7 @@ class ModelPool:
             self._admit_if_possible(model)
 
     def interrupt(self) -> None:
-        """End all requests with the error of a server that shuts down. The model servers end the running requests."""
+        """Shut down: refuse waiting and new requests, and stop the model servers, which end the running requests."""
         self._is_interrupted = True
         for model in self.models.values():
             self._cancel_start(model, _shutdown_error())
@@ -252,7 +243,7 @@ class ModelPool:
                 await self._wait_for_change()
 
     async def _load(self, model: PooledModel) -> None:
-        """Start a model's server. Once it has a place, it loads even if its clients have timed out."""
+        """Start a model's server, wait for a place, and load. With a place, it loads even if its clients have left."""
         logger.info("loading %s", model.offered.name)
         model.plan = None
         model.overtaken_by.clear()
@@ -272,7 +263,7 @@ class ModelPool:
             _raise_if_ended(server)
         except Exception as error:  # whatever it is, the waiting requests need an answer
             if server and server.was_terminated and may_start_again:
-                # systemd stops a unit by signalling all its processes, and the waiting requests still get their time.
+                # systemd stops a unit by signalling all its processes. Retry, since waiting requests may still finish.
                 model.was_load_terminated = True
                 return
             self._record_failure(model, str(error) or repr(error), may_have_evicted=model.plan is not None)
@@ -286,18 +277,18 @@ class ModelPool:
         model.loaded_at_s = self._clock()
         self.on_loaded(server)
         self._mark_used(model)
-        model.admit_waiting(server)
+        model.admit_waiting(server)  # before the model can be drained, so that no request waits for ever
         self._note_changed_places()
 
     async def _wait_for_place(self, newcomer: PooledModel, server: ModelServer) -> bool:
-        """Give the newcomer a place, or return False if it must wait for one and no request wants it any more."""
+        """Wait until the newcomer has a place, and return True. Return False if its requests all leave before that."""
         try:
             while True:
                 _raise_if_ended(server)
                 if newcomer.plan is None or newcomer.plan.places_version != self._places_version:
                     places_version = self._places_version
                     placed_servers = [model.server for model in self._list_placed() if model.server]
-                    has_memory = await server.fits_beside(placed_servers)
+                    has_memory = await server.fits_beside(placed_servers)  # including those that are still loading
                     newcomer.plan = _Plan(places_version, has_memory)
                     self._changed.set()
                     continue
@@ -310,7 +301,7 @@ class ModelPool:
                     return True
                 if not newcomer.waiting:
                     return False
-                if not older_newcomers and not self._awaits_vram(newcomer):
+                if not older_newcomers and not self._awaits_vram(newcomer):  # only the oldest newcomer evicts
                     self._evict_for(newcomer)
                 await self._wait_for_change()
         finally:
@@ -325,28 +316,35 @@ class ModelPool:
         return [model for model in self.models.values() if model.has_place]
 
     def _list_older_newcomers(self, newcomer: PooledModel) -> list[PooledModel]:
-        """Return the models that have passed their checks, and wait for a place for an older request."""
+        """Return the newcomers that have made a plan, and whose oldest request is older than `newcomer`'s."""
         newcomers = [model for model in self._list_starting() if model.plan and not model.has_place]
         return [model for model in newcomers if model.oldest_arrival < newcomer.oldest_arrival]
 
     def _awaits_vram(self, newcomer: PooledModel) -> bool:
-        """Return whether its plan must be repeated after another load, since only VRAM that is in use is counted."""
+        """Return whether the newcomer must wait for another load on a GPU, since a plan counts only VRAM in use."""
         starting_on_gpu = [model for model in self._list_starting() if model.server and model.server.uses_vram]
         return newcomer in starting_on_gpu and any(model.has_place for model in starting_on_gpu)
 
     def _may_take_place(self, newcomer: PooledModel, older_newcomers: list[PooledModel]) -> bool:
+        """Return whether the newcomer may take a place now, without an eviction.
+
+        It may overtake each older newcomer only once, and only if --models-max leaves a place for that newcomer too.
+        """
         for model in older_newcomers:
             is_planning = model.plan is None or model.plan.places_version != self._places_version
             if is_planning or newcomer.offered.name in model.overtaken_by:
                 return False
         claimants = [*self._list_placed(), *older_newcomers]
-        if not claimants:  # no eviction could give it more
+        if not claimants:  # no eviction could free any memory
             return True
         has_memory = newcomer.plan is not None and newcomer.plan.has_memory and not self._awaits_vram(newcomer)
         return has_memory and not _is_at_limit(claimants, newcomer, self._options.models_max)
 
     def _evict_for(self, newcomer: PooledModel) -> None:
-        """Take the next step to free a place: end a stalled load, unload an idle model, or drain a busy model."""
+        """Take the next step to free a place: end a stalled load, unload an idle model, or drain a busy model.
+
+        A model with running requests is never unloaded, so a busy model is drained first.
+        """
         reason = f"{newcomer.offered.name} needs its place"
         placed_models = self._list_placed()
         if _is_at_limit(placed_models, newcomer, self._options.models_max):
@@ -357,7 +355,7 @@ class ModelPool:
         idle_models = [model for model in loaded_models if not model.running]
         model_to_drain = None
         if any(model.is_leaving for model in placed_models):
-            pass  # its place may be enough
+            pass  # the place that the leaving model frees may be enough
         elif stalled_servers:
             stalled_servers[0].abandon(f"its load has stopped making progress, and {reason}")
         elif idle_models:
@@ -372,7 +370,7 @@ class ModelPool:
         self._changed.set()
 
     def _drain(self, model: PooledModel | None) -> None:
-        """Hold back this model's new requests, and admit the requests of the model that was drained before."""
+        """Hold back the new requests of `model`, if any, and admit those of the model that was drained before."""
         previous = self._draining
         self._draining = model
         if previous:
@@ -398,6 +396,7 @@ class ModelPool:
         self._changed.set()
 
     def _record_failure(self, model: PooledModel, reason: str, *, may_have_evicted: bool) -> None:
+        """Log a failure, keep its reason for clients, and set the time until which requests are refused."""
         logger.error("%s has failed: %s", model.offered.name, reason)
         delay_s: float = REFUSAL_DELAY_S
         if may_have_evicted:
@@ -417,7 +416,10 @@ class ModelPool:
 
 
 def _select_same_kind(models: list[PooledModel], other: PooledModel) -> list[PooledModel]:
-    """Return the models that count against the same --models-max as `other`."""
+    """Return the models of `other`'s kind: language models, or embedding models.
+
+    Each kind has --models-max places, so that neither kind evicts the other unless memory is short.
+    """
     is_embedding_model = other.offered.summary.is_embedding_model
     return [model for model in models if model.offered.summary.is_embedding_model == is_embedding_model]
 
@@ -433,4 +435,5 @@ def _raise_if_ended(server: ModelServer) -> None:
 
 
 def _shutdown_error() -> ApiError:
-    return unavailable("the server shut down before the model was loaded; send the request again", "server_shutdown", 1)
+    message = "the server shut down before the model was loaded; send the request again"
+    return unavailable(message, "server_shutdown", retry_after_s=1)

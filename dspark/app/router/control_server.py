@@ -1,7 +1,7 @@
 """Answers the calls on a router's control socket, which `control.py` describes.
 
-Through this Unix socket, a supervisor sets the router's replicas and reads its load. A *successor*, the router that
-replaces this process, calls `hand_over` to get the listening sockets and the replica of each conversation (`homes`).
+Through this Unix socket, the process that runs the router, such as `dspark launch`, sets replicas and reads the load.
+A *successor* router calls `hand_over` to get the listening sockets and each conversation's replica (`homes`).
 """
 
 import asyncio
@@ -16,16 +16,17 @@ from pathlib import Path
 from dspark.app.router import control
 from dspark.app.router.fleet import ReplicaFleet
 
-CHECK_INTERVAL_S = 1.0
+_SOCKET_CHECK_INTERVAL_S = 1.0
 
 
 async def serve(folder: str, fleet: ReplicaFleet, listeners: Sequence[socket.socket]) -> asyncio.Task[None]:
     """Listen on the control socket in `folder`, in place of any earlier router, until the returned task is cancelled.
 
-    A successor gets the `listeners`. Raises OSError.
+    `listeners` are the router's listening sockets, which a successor inherits. Raises OSError.
     """
 
     async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        """Answer one call. Every call but `pid` and `hand_over` gets the router's status."""
         with closing(writer), suppress(OSError, ValueError):  # the caller has left
             request = json.loads(await asyncio.wait_for(reader.readline(), control.TIMEOUT_S))
             if request["call"] == "set_replicas":
@@ -43,9 +44,9 @@ async def serve(folder: str, fleet: ReplicaFleet, listeners: Sequence[socket.soc
         """Recreate the socket if a failed successor has replaced it, or a temp-file cleaner has removed it."""
         try:
             while True:
-                await asyncio.sleep(CHECK_INTERVAL_S)
+                await asyncio.sleep(_SOCKET_CHECK_INTERVAL_S)
                 with suppress(OSError):
-                    if _is_abandoned(folder):
+                    if _has_no_listener(folder):
                         server.close()
                         server = await _listen(folder, answer)
         finally:
@@ -54,7 +55,7 @@ async def serve(folder: str, fleet: ReplicaFleet, listeners: Sequence[socket.soc
     return asyncio.create_task(keep_reachable(await _listen(folder, answer)))
 
 
-def _is_abandoned(folder: str) -> bool:
+def _has_no_listener(folder: str) -> bool:
     with socket.socket(socket.AF_UNIX) as probe, control.socket_path(folder) as path:
         probe.setblocking(False)
         return probe.connect_ex(path) in (errno.ENOENT, errno.ECONNREFUSED)

@@ -1,8 +1,8 @@
 """Connects the router's scheduler, which does no I/O, to the real replicas.
 
-It polls each replica for a load *report*, and wakes a request when the scheduler gives it a slot.
+The fleet polls each replica for a load *report*, and wakes a request when the scheduler gives it a slot.
 A *ticket* is a request's entry in the scheduler, and a *slot* is the room for one running request in a replica.
-A stream's *journal* is the record of its progress, with which it can *move* to another replica if its own is lost.
+A stream's *journal* is the record of its progress, with which the stream can *move* if its replica is lost.
 """
 
 import asyncio
@@ -26,13 +26,11 @@ from dspark_spark.requests import router_protocol
 logger = logging.getLogger(__name__)
 
 _MAX_REPORTS_PER_S = 200
-"""A large fleet is asked less often, so that reports take a small part of the router's core."""
+"""The limit on polls of all replicas together, so that reports take only a small part of the router's CPU time."""
 
 
 @dataclass(frozen=True, slots=True)
 class RouterTiming:
-    """The router's intervals and timeouts."""
-
     report_interval_s: float = 0.2
     report_timeout_s: float = 12.0
     """The time without a report after which a replica counts as frozen. Its unanswered requests are resent."""
@@ -44,9 +42,9 @@ class RouterTiming:
     """How long a stream that must move waits if no replica is up, or all are busy."""
     retry_interval_s: float = 0.1
     check_after_s: float = 1.0
-    """The wait in the queue after which a request is validated, and a stream gets its headers."""
+    """The time in the queue after which a replica validates a request, and a streaming client gets its headers."""
     keepalive_s: float = 15.0
-    """The interval of the comments that a client gets while its stream has no replica."""
+    """The interval between the SSE comments that a client gets while its stream has no replica."""
 
 
 class _EngineFacts(msgspec.Struct):
@@ -60,8 +58,8 @@ class _ReadyAnswer(msgspec.Struct):
     """The fields of a replica's /ready. `cluster_target` is set only if the router must compare its weights."""
 
     engine: _EngineFacts
-    cluster_target: str | None = None
-    started: int = 0
+    cluster_target: str | None = None  # the model's name or path in the cluster file
+    started: int = 0  # in Unix seconds
 
     def as_report(self) -> LoadReport:
         facts = self.engine
@@ -72,7 +70,7 @@ class _ReadyAnswer(msgspec.Struct):
 
 
 class ReplicaFleet:
-    """What all requests of one router share. Only its event loop may use it."""
+    """The scheduler, replica links and metrics that a router's requests share. Only its event loop may use it."""
 
     def __init__(self, secret: str, *, moves_streams: bool = True, timing: RouterTiming | None = None) -> None:
         self.timing = timing or RouterTiming()
@@ -84,7 +82,7 @@ class ReplicaFleet:
         self._secret = secret
         self._tls = tls_context(secret.encode(), "tls router", is_server=False)
         self._links: dict[str, ReplicaLink] = {}
-        self._watchers: dict[str, asyncio.Task[None]] = {}
+        self._poll_tasks: dict[str, asyncio.Task[None]] = {}
         self._first_reports: dict[str, asyncio.Event] = {}
         self._placements: dict[RoutingTicket, asyncio.Future[ReplicaLink]] = {}
 
@@ -93,16 +91,16 @@ class ReplicaFleet:
         self.scheduler.set_replicas(backends)
         listed_replicas = {url: replica for url, replica in self.scheduler.replicas.items() if replica.is_listed}
         for url in self._links.keys() - listed_replicas.keys():
-            self._watchers.pop(url).cancel()
+            self._poll_tasks.pop(url).cancel()
             self._first_reports.pop(url).set()
             self._links.pop(url).close()
         for url in listed_replicas.keys() - self._links.keys():
             self._links[url] = ReplicaLink(url, self._secret, self._tls)
             self._first_reports[url] = asyncio.Event()
-            self._watchers[url] = asyncio.create_task(self._poll_reports(listed_replicas[url]))
+            self._poll_tasks[url] = asyncio.create_task(self._poll_reports(listed_replicas[url]))
 
     async def wait_for_reports(self) -> None:
-        """Wait until each replica has been asked once."""
+        """Wait until each replica has been polled once, successfully or not."""
         for event in list(self._first_reports.values()):
             await event.wait()
 
@@ -112,7 +110,7 @@ class ReplicaFleet:
         return {replica.backend_id: self._links[replica.url] for replica in up_replicas}
 
     def describe(self) -> RouterStatus:
-        """Return the state and the open requests of each backend, and the length of the queue."""
+        """Return the state and the open requests of each backend, and the queue's length. A `seat` is a backend id."""
         backends: dict[int, BackendStatus] = {}
         for replica in self.scheduler.replicas.values():  # a draining replica and its replacement may share an id
             empty_status = BackendStatus(seat=replica.backend_id, is_up=False, open_requests=0)
@@ -123,7 +121,7 @@ class ReplicaFleet:
         return RouterStatus(seats=sorted_backends, waiting_requests=len(self.scheduler.queue))
 
     def submit(self, ticket: RoutingTicket) -> asyncio.Future[ReplicaLink]:
-        """Queue a ticket, and return the future link to its replica. `release` must follow."""
+        """Queue a ticket, and return a future of the link to its replica. The caller must call `release` later."""
         placement = self._placements[ticket] = asyncio.get_running_loop().create_future()
         self.scheduler.submit(ticket)
         return placement
@@ -134,7 +132,7 @@ class ReplicaFleet:
         self.scheduler.release(ticket)
 
     def suspend(self, replica: ReplicaState) -> None:
-        """Send a replica nothing until its next report. A dead replica would seem idle, and take the queue."""
+        """Send a replica nothing until its next report. A dead replica would seem idle, and get every request."""
         self.scheduler.record_report(replica, None)
 
     def _wake(self, ticket: RoutingTicket) -> None:
@@ -144,6 +142,7 @@ class ReplicaFleet:
             self.metrics.queue_time.observe(self.scheduler.clock() - ticket.submitted_s)
 
     async def _poll_reports(self, replica: ReplicaState) -> None:
+        """Give the scheduler the replica's report at each interval, or None if it is down, and log each change."""
         link = self._links[replica.url]
         logged_problem = None
         report: LoadReport | None
@@ -155,12 +154,12 @@ class ReplicaFleet:
                 is_router_fault = isinstance(error, OSError) and error.errno in LOCAL_SHORTAGES
                 report = replica.report if is_router_fault else None
                 problem = str(error) or f"it has not answered for {self.timing.report_timeout_s:g} s"
-                link.close_idle()  # its host may have restarted, and know none of these connections
+                link.close_idle()  # the replica's machine may have restarted, which breaks the idle connections
                 is_frozen = isinstance(error.__cause__ if isinstance(error, UnreachableError) else error, TimeoutError)
                 if is_frozen and self.scheduler.has_candidate(RoutingTicket(excluded_urls=frozenset({replica.url}))):
-                    link.abort_unanswered()
+                    link.abort_unanswered()  # so that the unanswered requests are resent to another replica
             self.scheduler.record_report(replica, report)
-            if replica.is_outvoted:
+            if replica.is_outvoted:  # its weights differ from those of the majority of the replicas
                 problem = "its model's files differ from the other replicas': give all the same, and restart it"
             if problem != logged_problem:
                 state = f"gets no requests: {problem}" if problem else "gets requests again"
@@ -170,6 +169,7 @@ class ReplicaFleet:
             await asyncio.sleep(max(self.timing.report_interval_s, len(self._links) / _MAX_REPORTS_PER_S))
 
     async def _fetch_report(self, link: ReplicaLink) -> LoadReport:
+        """Ask a replica for its load, and tell it its share of the queue, since autoscalers read only replicas."""
         route = "/ready" if link.is_dspark else "/health"
         queued_per_replica = len(self.scheduler.queue) / max(1, self.scheduler.count_ready_replicas())
         headers = [(router_protocol.QUEUE_HEADER, f"{self._router_id} {queued_per_replica}".encode())]

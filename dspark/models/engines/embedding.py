@@ -1,7 +1,4 @@
-"""The interface of an embedding model or a cross-encoder (reranker), which each engine implements.
-
-As with a `ModelEngine`, the constructor accepts or refuses the files, and only `load` reads the weights.
-"""
+"""The interface of an embedding model or a cross-encoder (reranker), which each engine implements."""
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
@@ -15,28 +12,31 @@ from dspark.models.engines.engine import AUTO, ModelEngineOptions
 from dspark.models.files.target_source import TargetSource
 from dspark.models.text.pairs import PairFormat, TokenSequence
 
-MAX_PASS_INPUTS = 32
+MAX_PASS_INPUTS = 32  # the most inputs in one forward pass
 
 type Embed = Callable[[Sequence[TokenSequence]], NDArray[np.float32]]
-"""A function that runs one pass, and returns a vector for each input. A cross-encoder's vector is its one logit."""
+"""A function that runs one forward pass, and returns a vector per input. A cross-encoder's vector holds one logit."""
 
 
 class InputTokenizer(Protocol):
     """What an embedding server needs of a tokenizer."""
 
     vocab_size: int
-    max_token_bytes: int
+    max_token_bytes: int  # an upper bound on the bytes of text that one token covers
 
     def encode(self, text: str, add_special: bool) -> list[int]: ...
 
 
 class EmbeddingModel(ABC):
-    """An embedding model or a cross-encoder whose weights are not loaded yet. Every method raises ModelConfigError."""
+    """An embedding model or a cross-encoder whose weights are not loaded yet.
+
+    The constructor only checks the files, and `load` reads the weights. Any method may raise ModelConfigError.
+    """
 
     engine_name: str
     pooling: str
     stated_pooling: str | None
-    """The pooling that the model's files name. --pooling may have replaced it."""
+    """The pooling that the model's files specify. `pooling` is the one in use, which --pooling can override."""
     trained_context: int
     """The context length that the model was trained for, in tokens."""
     weight_bytes: int
@@ -60,7 +60,7 @@ class EmbeddingModel(ABC):
     @property
     @abstractmethod
     def pass_tokens(self) -> int:
-        """The token budget of a pass with several inputs. A longer input gets a pass alone."""
+        """The token budget of a pass with several inputs. An input that exceeds the budget runs in a pass alone."""
 
     @property
     @abstractmethod
@@ -70,13 +70,13 @@ class EmbeddingModel(ABC):
     @property
     @abstractmethod
     def kernels(self) -> str:
-        """The code that computes the model, for /version."""
+        """A description of the kernels that compute the model, which /version reports."""
 
     @abstractmethod
     def read_tokenizer(self) -> InputTokenizer: ...
 
     def read_pair_format(self) -> PairFormat | None:
-        """Return how a cross-encoder reads a query and a document, or None for an embedding model."""
+        """Return the format that joins a cross-encoder's query and document, or None for an embedding model."""
         return None
 
     @abstractmethod
@@ -84,7 +84,7 @@ class EmbeddingModel(ABC):
         """Load the weights, and return the function that runs a pass."""
 
     def list_warnings(self) -> list[str]:
-        """Return the options that have no effect, or that make the vectors differ from the published model's."""
+        """Return a warning for each option that has no effect, or makes vectors differ from the published model's."""
         options = self._options
         ignored_options = []
         if options.engine not in (AUTO, self.engine_name):

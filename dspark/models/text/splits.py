@@ -1,6 +1,6 @@
 """The pre-tokenizers of byte-level BPE vocabularies, which split a text into pieces before tokens are merged.
 
-A GGUF only names its pre-tokenizer, in `tokenizer.ggml.pre`, so the regular expressions are repeated here.
+A GGUF only names its pre-tokenizer, in `tokenizer.ggml.pre`, so this module has the regular expression for each name.
 """
 
 from dataclasses import dataclass
@@ -10,7 +10,7 @@ from tokenizers import Regex, pre_tokenizers
 from dspark.models.config import ModelConfigError
 
 _CONTRACTION = r"(?i:'s|'t|'re|'ve|'m|'ll|'d)"
-_LEAD = r"[^\r\n\p{L}\p{N}]?"  # one character before a word, usually a space
+_LEAD = r"[^\r\n\p{L}\p{N}]?"  # the optional character before a word, usually a space
 _UPPER = r"[\p{Lu}\p{Lt}\p{Lm}\p{Lo}\p{M}]"
 _LOWER = r"[\p{Ll}\p{Lm}\p{Lo}\p{M}]"
 _SPACES = r"\s*[\r\n]+|\s+(?!\S)|\s+"
@@ -22,7 +22,7 @@ def _words(max_digits: int, letters: str = r"\p{L}") -> str:
 
 
 def _cased_words(max_digits: int, ending: str = "") -> str:
-    """Return a pattern like `_words`, in which a capital after a small letter begins a new piece."""
+    """Return a pattern like `_words`, but which also splits camelCase. `ending` is appended to a word's pattern."""
     words = f"{_LEAD}{_UPPER}*{_LOWER}+{ending}|{_LEAD}{_UPPER}+{_LOWER}*{ending}"
     return rf"{words}|\p{{N}}{{1,{max_digits}}}| ?[^\s\p{{L}}\p{{N}}]+[\r\n/]*|{_SPACES}"
 
@@ -36,7 +36,7 @@ class PretokenizerRules:
     whole_pieces: bool = False
     """Whether a piece that is in the vocabulary becomes that token without merges."""
     adds_bos: bool = False
-    """Whether a text begins with BOS if the file does not say."""
+    """Whether a text begins with BOS if the GGUF does not specify that."""
 
     def pre_tokenizer(self) -> pre_tokenizers.PreTokenizer:
         steps: list[pre_tokenizers.PreTokenizer] = []
@@ -52,18 +52,18 @@ SPLITS = {
     "gpt-2": PretokenizerRules(),
     **dict.fromkeys(("smollm", "refact"), PretokenizerRules(single_digits=True)),
     **dict.fromkeys(
-        ("llama-bpe", "llama3", "llama-v3"), PretokenizerRules(_words(3), whole_pieces=True, adds_bos=True)
+        ("llama-bpe", "llama3", "llama-v3"), PretokenizerRules(_words(max_digits=3), whole_pieces=True, adds_bos=True)
     ),
-    **dict.fromkeys(("smaug-bpe", "dbrx"), PretokenizerRules(_words(3))),
-    **dict.fromkeys(("qwen2", "deepseek-r1-qwen"), PretokenizerRules(_words(1))),
-    "qwen35": PretokenizerRules(_words(1, r"\p{L}\p{M}")),
+    **dict.fromkeys(("smaug-bpe", "dbrx"), PretokenizerRules(_words(max_digits=3))),
+    **dict.fromkeys(("qwen2", "deepseek-r1-qwen"), PretokenizerRules(_words(max_digits=1))),
+    "qwen35": PretokenizerRules(_words(max_digits=1, letters=r"\p{L}\p{M}")),
     **dict.fromkeys(("tekken", "pixtral"), PretokenizerRules(_cased_words(1), whole_pieces=True, adds_bos=True)),
     **dict.fromkeys(("gpt-4o", "llama4"), PretokenizerRules(_cased_words(3, f"{_CONTRACTION}?"), whole_pieces=True)),
 }
 
 
 def split_of(name: str) -> PretokenizerRules:
-    """Look up the rules. An unknown name raises ModelConfigError, since a guess would silently give other tokens."""
+    """Return a pre-tokenizer's rules. An unknown name raises ModelConfigError, as a guess could give wrong tokens."""
     if name not in SPLITS:
         raise ModelConfigError(
             f"tokenizer.ggml.pre {name!r} is not supported (only {', '.join(SPLITS)}): "

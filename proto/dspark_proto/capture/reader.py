@@ -1,7 +1,7 @@
 """Reads a *capture*, a `.dspcap` file of the frames between a verifier and a drafter. `records` defines its format.
 
-The file is untrusted. Each length is checked against its limit and the remaining bytes before that much is read.
-Reading stops at the first record that is torn or damaged. A torn last record is normal after the writer was killed.
+The file is untrusted, so each length in it is checked before that many bytes are read.
+Reading stops at the first record that is damaged or *torn* (cut short). A killed writer can leave a torn last record.
 """
 
 from collections.abc import Iterator
@@ -23,10 +23,10 @@ from .records import (
 
 
 class CaptureReader:
-    """An open capture. Iterating over it yields each :class:`Entry` once, in the order of writing.
+    """An open capture. Iterating over it yields each record once, as an :class:`Entry`, in the order of writing.
 
-    ``ending`` says why reading has stopped early, and is otherwise empty. Raises :class:`CaptureError` if the file is
-    not a capture, and ``OSError`` if it cannot be read.
+    ``ending`` says why reading has stopped before the end of the file, and is otherwise empty.
+    The constructor raises :class:`CaptureError` if the file is not a capture, and ``OSError`` if it cannot be read.
     """
 
     def __init__(self, path: Path) -> None:
@@ -34,8 +34,8 @@ class CaptureReader:
         self._file = path.open("rb")
         self.ending = ""
         try:
-            length, crc = read_header(self._file.read(HEADER_BYTES))
-            self.description = read_description(self._file.read(length), crc)
+            description_bytes, description_crc = read_header(self._file.read(HEADER_BYTES))
+            self.description = read_description(self._file.read(description_bytes), description_crc)
         except CaptureError:
             self._file.close()
             raise
@@ -51,7 +51,7 @@ class CaptureReader:
         """Read the next record. Return None at the end of the file, or after setting ``ending`` for a bad record."""
         record_offset = self._file.tell()
         remaining_bytes = self._file_bytes - record_offset
-        if remaining_bytes < ENTRY_BYTES:
+        if remaining_bytes < ENTRY_BYTES:  # the size of a record's head, which precedes its content
             if remaining_bytes:
                 self.ending = f"a torn record of {remaining_bytes} bytes at offset {record_offset}"
             return None
@@ -82,6 +82,6 @@ class CaptureReader:
 
 
 def read_frames(path: Path) -> list[Entry]:
-    """Return all frames of a small capture, without its notes. Raises what :class:`CaptureReader` raises."""
+    """Return a small capture's frames, but not its text notes. Raises what :class:`CaptureReader` raises."""
     with CaptureReader(path) as reader:
         return [entry for entry in reader if entry.kind is EntryKind.FRAME]

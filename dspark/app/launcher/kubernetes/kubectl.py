@@ -13,23 +13,23 @@ REQUEST_TIMEOUT_S = 60
 
 @dataclass(frozen=True, slots=True)
 class Kubectl:
-    """A kubectl client for a fixed context and namespace. `words` is the prefix of every command line."""
+    """A kubectl client for a fixed context and namespace. `words` are the first arguments of every command line."""
 
     words: list[str]
 
     @classmethod
     def for_settings(cls, settings: KubernetesSettings) -> Kubectl:
-        # Record the context now, so that a later `stop` cannot affect a context that the user has switched to since.
+        # Fix the context now, so that stopping the cluster later cannot affect a context that the user has switched to.
         context = settings.context or tools.run("kubectl", "config", "current-context").strip()
         return cls(["kubectl", "--context", context, "--namespace", settings.namespace])
 
     def option(self, flag: str) -> str:
-        """Return the value of a flag in the command line's prefix."""
+        """Return the value of a flag in `words`."""
         return self.words[self.words.index(flag) + 1]
 
     @property
     def place(self) -> str:
-        """The namespace and the context, as messages name them."""
+        """A description of the namespace and the context, for messages to the user."""
         return f"the namespace {self.option('--namespace')} of {self.option('--context')}"
 
     def run(self, *arguments: str, stdin: str = "") -> str:
@@ -40,10 +40,8 @@ class Kubectl:
         tools.run(*self.words, *arguments, show=True)
 
     def is_allowed(self, verbs: Collection[str], group: str, resource: str) -> bool:
-        """Return whether the user has all these permissions.
-
-        It does not use `kubectl auth can-i`, which has the same exit code for a refusal and for a failure.
-        """
+        """Return whether the user may apply all `verbs` to `resource`, which belongs to the API group `group`."""
+        # `kubectl auth can-i` is not used, because it has the same exit code for a refusal and for a failure.
         attributes = {"namespace": self.option("--namespace"), "group": group, "resource": resource}
         review = {"apiVersion": "authorization.k8s.io/v1", "kind": "SelfSubjectAccessReview"}
         reviews = [review | {"spec": {"resourceAttributes": attributes | {"verb": verb}}} for verb in verbs]
@@ -54,7 +52,7 @@ class Kubectl:
         text = "\n".join(map(json.dumps, manifests))
         output = self.run("create", "--filename=-", "--validate=false", "--output=json", *options, stdin=text)
         created = []
-        while output := output.lstrip():  # unlike `apply`, it prints a sequence of documents
+        while output := output.lstrip():  # `create` prints one JSON document per object, whereas `apply` prints a list
             document, end = json.JSONDecoder().raw_decode(output)
             created.append(document)
             output = output[end:]
@@ -80,7 +78,7 @@ class Kubectl:
 
 
 def selector(cluster_name: str) -> str:
-    """Return the option that selects the objects and pods of a cluster."""
+    """Return the kubectl option that selects the objects and pods of one dspark cluster."""
     return f"--selector={MANAGED_BY}=dspark,{INSTANCE}={cluster_name}"
 
 

@@ -8,20 +8,18 @@ A *task* is the list of model files that a guest has to download for a layout.
     Release (dspark version) <->   Release
     Invite                    ->
                              <-    Offer
-      (the guest dials once, and they measure the link)
+      (the guest connects to the invited port, and they measure the link)
     Assign                    ->
                              <-    Progress ..., Fetched or Refused
     Start                     ->
-      (the guest's new process dials twice: for work, and for heartbeats)
+      (the guest's new process opens two connections: one for work, and one for heartbeats)
                              <-    Leaving
-      (the host takes over the caches of the guest's layers)
+      (the host takes over the KV caches of the guest's layers)
     Stop                      ->
 
-The part from `Assign` to `Start` is repeated for each new layout, while the previous process may still compute.
-An `Assign` also ends a download that is under way.
-
-Either end may send `Stop` at any time. Both must run the same release, so only `Release` and `Stop` have to keep their
-format.
+The part from `Assign` to `Start` is repeated for each new layout, and the guest's old process may compute meanwhile.
+An `Assign` also cancels a download that is under way. Either end may send `Stop` at any time.
+Both ends must run the same release, so only `Release` and `Stop` have to keep their format between releases.
 """
 
 import selectors
@@ -50,8 +48,8 @@ MAX_GUESTS = 7
 ANSWER_TIMEOUT_S = 120.0
 GUEST_STOPPED = "`dspark join` was stopped"
 GUEST_LEAVES = "its `dspark join` was stopped, or moves to a better route"
+"""The reasons that a `Stop` gives: `GUEST_STOPPED` is the guest's, and `GUEST_LEAVES` the host's after `Leaving`."""
 _UNLIMITED_BYTES = 1 << 62
-"""The default for a disk limit that the guest does not report."""
 _MAX_MESSAGE_BYTES = 2 << 20
 _LENGTH_PREFIX = struct.Struct("<I")
 
@@ -89,8 +87,8 @@ class Offer(ComputeMessage, frozen=True):
     certificate: str
     free_bytes: Count
     """The memory that the guest offers."""
-    weights_per_s: Rate
-    products_per_s: Rate
+    weights_per_s: Rate  # the weights that a decode pass gets through per second
+    products_per_s: Rate  # the multiplications of a weight with a token per second
     """The guest's decode and prefill speeds, as in `probes.MachineSpeed`."""
     cache_bytes: Count = _UNLIMITED_BYTES
     """The limit of the guest's download cache on disk (--cache-gib), in bytes."""
@@ -132,7 +130,7 @@ class RankSettings(GroupSettings, frozen=True, kw_only=True):
             raise ValueError("paired ranks are two")
 
     def create_group(self, rank: int, work: socket.socket, heartbeats: socket.socket) -> RankGroup:
-        """Return the group as `rank` sees it. The group takes over both connections."""
+        """Return the `RankGroup` for the process of `rank`. The group then owns both connections."""
         return paired.form_ranks(
             rank,
             work,
@@ -151,7 +149,7 @@ class StageSettings(GroupSettings, frozen=True, kw_only=True):
     rank: Annotated[int, Meta(ge=1)]
     first_layer: Layer
     end_layer: Layer
-    image_span_tokens: Annotated[int, Meta(ge=0, le=1 << 20)]
+    image_span_tokens: Annotated[int, Meta(ge=0, le=1 << 20)]  # the longest run of image tokens in one pass, or 0
 
     def __post_init__(self) -> None:
         if self.rank >= len(self.hosts) or not self.layers:
@@ -162,7 +160,7 @@ class StageSettings(GroupSettings, frozen=True, kw_only=True):
         return range(self.first_layer, self.end_layer)
 
     def create_group(self, rank: int, sockets: Sequence[tuple[socket.socket, socket.socket]]) -> RankGroup:
-        """Return the group as `rank` sees it. The group takes over each pair of work and heartbeat connections."""
+        """Return the `RankGroup` for the process of `rank`. The group then owns the (work, heartbeat) socket pairs."""
         return paired.form_stages(
             rank,
             sockets,
@@ -223,21 +221,21 @@ _LINK_ENDED = "the link between the machines has ended"
 
 
 class ControlChannel:
-    """One end of the stream between the host and a guest's `compute` service. Its I/O raises StoppedError."""
+    """One end of the socket that carries these messages. A failure or the peer's `Stop` raises StoppedError."""
 
     def __init__(self, stream: socket.socket) -> None:
         self.has_reader = False
-        """Whether a separate reader thread does all receiving."""
+        """Whether a separate thread does all receiving, in which case `send` must not read from the socket."""
         self._stream = stream
         self._stop_reason: str | None = None
         stream.settimeout(ANSWER_TIMEOUT_S)
 
     def compare_releases(self) -> None:
-        """Refuse a peer that runs another release, since its arithmetic might differ."""
+        """Exchange `Release` messages, and refuse a peer with another release, whose numerical results might differ."""
         local_release = f"{__version__} (arithmetic {arithmetic.ALL_VERSIONS})"
         self.send(Release(local_release))
         remote_release = self.receive(Release).name
-        remote_version = shown(remote_release.partition(" ")[0])
+        remote_version = shown(remote_release.partition(" ")[0])  # `shown` makes untrusted text safe to print
         if remote_version != __version__:
             raise StoppedError(f"the machines run dspark {__version__} and {remote_version}: install the same on both")
         if remote_release != local_release:
@@ -283,7 +281,7 @@ class ControlChannel:
             self.receive()
 
     def stop(self, reason: str) -> None:
-        """Tell the peer why this end stops. A thread that is blocked on the channel raises the same reason."""
+        """Tell the peer why this end stops. A thread that is blocked on the channel gets StoppedError with `reason`."""
         self._stop_reason = self._stop_reason or reason
         self.notify(Stop(reason))
         with suppress(OSError):

@@ -1,7 +1,8 @@
 """Conformance cases (family TPR) which check that a verifier's tensor-parallel ranks act as one peer.
 
 The ranks coordinate outside the wire protocol (SPEC.md 2), so the harness cannot make one rank disagree. It can only
-detect duplicates: a second HELLO, or a round of drafts that several ranks each ask for, commit or reset.
+detect duplicates: a second HELLO (the handshake), or a round that several ranks each ask for, commit or reset.
+A STEP *item* asks for one round of drafts for the request in one slot. A *commit* reports how many were accepted.
 
 Each case gives its number, title, requirement, and the bug that it would catch. `harness` plays the drafter, and fails
 the case on any invalid frame. `harness.drafter` is the simulated drafter process, and `harness.wire` sends raw frames.
@@ -21,7 +22,7 @@ _ROUNDS = 24
 
 
 def _run_rounds(harness: VerifierHarness) -> list[StepItem]:
-    """Run enough rounds for some sessions to end, and return all STEP items of the connection."""
+    """Run enough rounds for some requests to end, and return all STEP items of the connection."""
     harness.drafter.connect()
     for _ in range(_ROUNDS):
         harness.run_valid_round()
@@ -29,10 +30,11 @@ def _run_rounds(harness: VerifierHarness) -> list[StepItem]:
     return [item for step in steps for item in step.items]
 
 
-def _require_once(what: str, counts: Counter[Key]) -> None:
+def _require_once(event_name: str, counts: Counter[Key]) -> None:
+    """Fail the case if any round, which a `Key` identifies, was counted more than once."""
     repeated_keys = [key for key, times in counts.items() if times > 1]
     if repeated_keys:
-        raise CaseFailed(f"one {what} for each round", f"{counts[repeated_keys[0]]} for {repeated_keys[0]}")
+        raise CaseFailed(f"one {event_name} for each round", f"{counts[repeated_keys[0]]} for {repeated_keys[0]}")
 
 
 @TPR.case(100, "one rank speaks for all", "REQ-ROL-2", bug="a HELLO, or a connection, of each rank")
@@ -72,15 +74,18 @@ def one_commit_per_round(harness: VerifierHarness) -> None:
 
 @TPR.case(103, "a lost generation is reset once", "REQ-ROL-2", bug="ranks that each take a new generation")
 def one_reset_per_timeout(harness: VerifierHarness) -> None:
+    """After a timeout, a verifier may discard a slot's state and raise its *generation*, with at most one RESET."""
     harness.connect_and_run_round()
-    log_start = len(harness.drafter.received_frames)
+    first_frame_index = len(harness.drafter.received_frames)
     item = harness.await_step()
     harness.build_reply(item)  # the reply is never sent, so the round times out
     if harness.await_lost_round(item) is not VerifierRoundOutcome.NEW_GENERATION:
         harness.run_valid_round()
         return
     harness.answer(harness.await_step(item.slot))
-    resets = [frame for frame in harness.drafter.received(Reset, since=log_start) if frame.prefix.slot == item.slot]
+    resets = [
+        frame for frame in harness.drafter.received(Reset, since=first_frame_index) if frame.prefix.slot == item.slot
+    ]
     if len(resets) > 1:
         raise CaseFailed("one RESET", f"{len(resets)}, to {[frame.prefix.generation for frame in resets]}")
     harness.run_valid_round()
