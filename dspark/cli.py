@@ -47,7 +47,7 @@ def main() -> None:
 
     link.connect()
     if sys.argv[1:2] == ["run"]:  # its server can import while this process does
-        head_start.begin()
+        head_start.begin_server()
     from dspark.app import cli
     from dspark.process.memory import garbage
 

@@ -144,9 +144,10 @@ def sibling_pair(packed_pair: TinyPair, tmp_path_factory: pytest.TempPathFactory
 @pytest.fixture(scope="session")
 def stranger_pair(packed_pair: TinyPair, tmp_path_factory: pytest.TempPathFactory) -> TinyPair:
     """The packed target, and a draft model that is often right, in another tokenizer."""
-    from dspark.random_models.tiny_pair import write_stranger
+    from dspark.random_models.tiny_pair import write_noisy_copy_with_other_tokenizer
 
-    return TinyPair(packed_pair.target, write_stranger(tmp_path_factory.mktemp("small") / "other", packed_pair.target))
+    folder = tmp_path_factory.mktemp("small") / "other"
+    return TinyPair(packed_pair.target, write_noisy_copy_with_other_tokenizer(folder, packed_pair.target))
 
 
 def worker_arguments(pair: TinyPair, **options: object) -> list[str]:

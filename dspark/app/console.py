@@ -10,7 +10,7 @@ from dspark.process.output import logs, streams
 _outlives_output = False
 
 
-def outlive_output() -> None:
+def ignore_write_errors() -> None:
     """Ignore write errors from now on, since a service must keep running when nobody reads its output."""
     global _outlives_output
     _outlives_output = True

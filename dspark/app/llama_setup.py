@@ -14,7 +14,7 @@ from dspark.models.engines.llama_cpp import llama_install
 from dspark.models.engines.llama_cpp.library import SWITCH
 from dspark.models.engines.llama_cpp.llama_install import CPU
 from dspark.process.output import streams
-from dspark.targets.source import GgufSource, locate, servable
+from dspark.targets.source import GgufSource, check_servable, locate
 
 
 def needs_llama(target: str) -> bool | None:
@@ -27,7 +27,7 @@ def needs_llama(target: str) -> bool | None:
     if not isinstance(source, GgufSource) or not llama_install.is_language_model(source):
         return None
     try:
-        servable(source)
+        check_servable(source)
     except UserError:
         return True
     return False

@@ -24,7 +24,7 @@ from pathlib import Path
 from typing import Any
 
 from dspark.bench.peer_servers import DsparkServer
-from dspark.bench.record import Repetition, pooled, pooled_ratio, remarks, shown
+from dspark.bench.record import Repetition, format_optional, pooled, pooled_ratio, remarks
 from dspark.bench.report import three_quartiles
 from dspark.bench.runner import BenchArm, BenchRunner
 from dspark.bench.serial_time import pass_logs
@@ -44,7 +44,7 @@ _FIGURES: dict[str, tuple[str, Callable[[Repetition], tuple[float, float]]]] = {
     "step_ms": (
         "ms per step",
         lambda repetition: (
-            1000 * sum(answer.total_s - answer.first_s for answer in repetition.answers),
+            1000 * sum(answer.total_s - answer.ttft_s for answer in repetition.answers),
             repetition.steps,
         ),
     ),
@@ -52,7 +52,7 @@ _FIGURES: dict[str, tuple[str, Callable[[Repetition], tuple[float, float]]]] = {
         "drafts per step",
         lambda repetition: (repetition.speculation_total("drafted"), repetition.steps),
     ),
-    "ttft_ms": ("TTFT, ms", lambda repetition: (1000 * repetition.first_s, 1)),
+    "ttft_ms": ("TTFT, ms", lambda repetition: (1000 * repetition.ttft_s, 1)),
 }
 """Each figure's label, and a function that returns what one repetition adds to its numerator and denominator."""
 
@@ -90,11 +90,11 @@ def run(options: BenchOptions, other: Path, log: Callable[[str], None]) -> dict[
         builds = {THIS: this_server.facts(), OTHER: other_server.facts() | {"program": str(other)}}
         prompts = options.prompts_for(this_server)
         for case in options.cases:
-            repetition_count = options.prompts if case.one_by_one else options.repetitions
+            repetition_count = options.prompts if case.is_single_prompt else options.repetitions
             arms = runner.measure(
                 case, [BenchArm(THIS, this_server), BenchArm(OTHER, other_server)], prompts, repetition_count
             )
-            if case.one_by_one:
+            if case.is_single_prompt:
                 our_ms = our_logs.serial_ms_per_step([repetition.answers[0] for repetition in arms[THIS]])
                 their_ms = their_logs.serial_ms_per_step([repetition.answers[0] for repetition in arms[OTHER]])
                 serial_ms_by_case[case.name] = _compare_serial_times(our_ms, their_ms)
@@ -143,10 +143,12 @@ def as_table(result: Mapping[str, Any]) -> str:
         rows = [[f"{case}, {repetition_count} repetitions", THIS, OTHER, "ratio", "standard error"]]
         for key, figure in figures.items():
             label, _ = _FIGURES[key]
-            ratio = shown(figure["ratio"], 3), shown(figure["error"], 3)
-            rows.append([f"  {label}", shown(figure[THIS]), shown(figure[OTHER]), *ratio])
+            ratio = format_optional(figure["ratio"], 3), format_optional(figure["error"], 3)
+            rows.append([f"  {label}", format_optional(figure[THIS]), format_optional(figure[OTHER]), *ratio])
         lines += ["", tables.as_columns(rows)]
         if serial_ms := result["serial_ms"].get(case):
-            quartiles = (f"{name} {' '.join(shown(cut, 3) for cut in cuts)}" for name, cuts in serial_ms.items())
+            quartiles = (
+                f"{name} {' '.join(format_optional(cut, 3) for cut in cuts)}" for name, cuts in serial_ms.items()
+            )
             lines.append(f"  serial ms per step, quartiles: {'; '.join(quartiles)}")
     return "\n".join([*lines, "", *remarks(result)])

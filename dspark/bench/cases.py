@@ -89,7 +89,7 @@ class BenchCase:
         return bool(self.temperature) or self.uses_chat_sampling
 
     @property
-    def one_by_one(self) -> bool:
+    def is_single_prompt(self) -> bool:
         """Whether each repetition sends a single prompt of a set."""
         return self.streams == 1 and not self.prefill and not self.source_tokens
 

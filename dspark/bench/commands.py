@@ -45,5 +45,6 @@ def bench_random_model(
     from dspark.random_models import random_gguf
 
     file = output.expanduser()
-    random_gguf.write(file, random_gguf.named(name, layers, ngram_rows), mix.upper(), progress, hollow=hollow)
+    sizes = random_gguf.published_sizes_of(name, layers, ngram_rows)
+    random_gguf.write(file, sizes, mix.upper(), progress, hollow=hollow)
     typer.echo(f"wrote {file}, {file.stat().st_size / 1e9:.2f} GB")

@@ -83,7 +83,7 @@ def time_dspark_drafter(device: str) -> DoctorOutcome:
             weights[name] = torch.randn(shape, device=device, dtype=torch.bfloat16).mul_(shape[-1] ** -0.5)
     load_settings = LoadSettings(device, "bf16", REQUESTS, _SLOT_TOKENS, stop_below=0.0)
     network = DrafterNetwork(config, weights, max_positions=_SLOT_TOKENS)
-    drafter = blocks.lead(network, config, draft_ids(config, None), load_settings)  # wraps the network as a drafter
+    drafter = blocks.build_drafter(network, config, draft_ids(config, None), load_settings)
     drafting = DraftedRounds(drafter, CheckpointSpec(Path(), config), load_settings)
     table = _time_rounds(drafting, config.block_size, config.vocab_size)
     sizes = f"a DSpark drafter with {weight_bytes / 1e9:.2f} GB of weights"
@@ -111,7 +111,7 @@ def time_llama_mtp_head(gpu: int) -> DoctorOutcome:
 
 def write_qwen_with_head(folder: Path, sizes: Mapping[str, int] | None = None, vocab_size: int | None = None) -> Path:
     """Write a random GGUF with the first layers and the MTP head of Qwen3.5-4B, optionally with other sizes."""
-    base_model = random_gguf.named("qwen3.5-4b", layers=4)
+    base_model = random_gguf.published_sizes_of("qwen3.5-4b", layers=4)
     model = replace(
         base_model,
         vocab=vocab_size or base_model.vocab,

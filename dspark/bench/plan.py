@@ -64,7 +64,7 @@ def run(
         (BATCH_REQUESTS, 0.0, depth),
         *((request_count, rtt_ms, depth) for request_count, rtt_ms in PREDICTED_LOADS),
     ]
-    if depth > 1 and drafter.in_passes:
+    if depth > 1 and drafter.is_autoregressive:
         loads.append((1, 0.0, 1))
     rounds_by_load: list[list[MeanRoundTimes]] = [[] for _ in loads]
     with DelayedLink(worker) as link:

@@ -24,13 +24,13 @@ Shares = Sequence[tuple[float, float]]
 class Repetition:
     """One arm's measurements in one repetition.
 
-    `rate` is tokens per second from sending to the end; in a prefill case it is prompt tokens over TTFT. `first_s` is
+    `rate` is tokens per second from sending to the end; in a prefill case it is prompt tokens over TTFT. `ttft_s` is
     the median TTFT. `decode_rate` is tokens per second after the first token, or 0 if there are none. `counts` says how
     much each series of the server's `/metrics` grew. `failures` has the errors of unanswered requests.
     """
 
     rate: float
-    first_s: float
+    ttft_s: float
     decode_rate: float = 0.0
     seconds: float = 0.0
     answers: Sequence[TimedCompletion] = ()
@@ -48,7 +48,7 @@ class Repetition:
     ) -> Repetition:
         """Compute the rates of `answers` that took `seconds` in all. With `prefill`, `rate` counts prompt tokens."""
         output_tokens = sum(answer.completion_tokens for answer in answers)
-        ttfts_s = [answer.first_s for answer in answers]
+        ttfts_s = [answer.ttft_s for answer in answers]
         rate = sum(answer.prompt_tokens for answer in answers) / max(ttfts_s) if prefill else output_tokens / seconds
         decode_rate = (output_tokens - len(answers)) / (seconds - min(ttfts_s))
         return Repetition(rate, statistics.median(ttfts_s), decode_rate, seconds, answers, counts or {}, failures)
@@ -148,7 +148,7 @@ def _list_raw_figures(repetitions: Sequence[Repetition]) -> dict[str, list[float
     return {
         "tok_s": [round(repetition.rate, 2) for repetition in repetitions],
         "decode_tok_s": [round(repetition.decode_rate, 2) for repetition in repetitions],
-        "ttft_ms": [round(1000 * repetition.first_s, 1) for repetition in repetitions],
+        "ttft_ms": [round(1000 * repetition.ttft_s, 1) for repetition in repetitions],
     }
 
 
@@ -187,7 +187,7 @@ def median(values: Sequence[float]) -> float | None:
     return round(statistics.median(values), 3) if values else None
 
 
-def shown(value: float | None, digits: int = 2) -> str:
+def format_optional(value: float | None, digits: int = 2) -> str:
     """Format a figure for a table, with "-" for None."""
     return "-" if value is None else f"{value:.{digits}f}"
 

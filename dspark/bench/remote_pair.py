@@ -41,7 +41,7 @@ def split_cores(cores: Sequence[tuple[int, ...]] | None = None, share: int = COR
     )
 
 
-class ServerOnShare(DsparkServer):
+class PinnedServer(DsparkServer):
     """A server that is pinned to the target's share of the cores. Its local drafter runs on those cores too."""
 
     def __init__(
@@ -61,7 +61,7 @@ class ServerOnShare(DsparkServer):
             super().start()
 
 
-class RemotePair(ServerOnShare):
+class RemotePair(PinnedServer):
     """The target's and the drafter's processes as one server. Each takes a thread for every core of its share."""
 
     ROLE = "spark"

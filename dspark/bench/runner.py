@@ -165,7 +165,7 @@ class BenchRunner(ExitStack):
     def _measure_once(self, case: BenchCase, arm: BenchArm, requests: Sequence[BenchRequest]) -> Repetition:
         arm.prepare()
         earlier_counters = arm.server.counters()
-        with self.cores_watched(arm.server):
+        with self.record_other_cpu_use(arm.server):
             ask_result = self._ask(arm, requests, case.streams)
         counts = {name: value - earlier_counters.get(name, 0.0) for name, value in arm.server.counters().items()}
         return Repetition.of(*ask_result, counts, prefill=bool(case.prefill))
@@ -182,7 +182,7 @@ class BenchRunner(ExitStack):
         return seconds, answers, failures
 
     @contextmanager
-    def cores_watched(self, working: RunningBenchServer) -> Iterator[None]:
+    def record_other_cpu_use(self, working: RunningBenchServer) -> Iterator[None]:
         """Record the CPU time that anything but the `working` server uses during the block."""
         started_s = time.perf_counter()
         machine_cpu_s = _machine_cpu_seconds()

@@ -58,7 +58,7 @@ def pass_logs() -> Iterator[PassLogs]:
 
 def _serial_ms_per_step(passes: np.ndarray, answer: TimedCompletion) -> float | None:
     """Return one answer's serial time per step. `passes` is [count, 2], as `PassLogs.read` returns it."""
-    start_s = answer.began_s + answer.first_s
+    start_s = answer.began_s + answer.ttft_s
     end_s = answer.began_s + answer.total_s
     starts, ends = passes.clip(start_s, end_s).T
     # A worker's pass may overlap a pass of the target, and that time must count once.

@@ -29,7 +29,7 @@ from typing import Any
 from dspark.app.serving import standalone
 from dspark.bench.cases import QUESTION_TOKENS, TARGET_ONLY, WARM_UP_TOKENS, BenchCase, BenchPrompts
 from dspark.bench.peer_servers import ComparedCapacity, DsparkServer
-from dspark.bench.remote_pair import RemotePair, ServerOnShare, split_cores
+from dspark.bench.remote_pair import PinnedServer, RemotePair, split_cores
 from dspark.bench.runner import BenchArm, BenchRunner
 from dspark.bench.speculation_report import ALONE, SPECULATIVE, WHOLE_TEXT, result_of
 from dspark.errors import UserError
@@ -120,7 +120,7 @@ def run(options: BenchOptions, log: Callable[[str], None]) -> dict[str, Any]:
         prompts = options.prompts_for(local_server)
         for case in options.cases:
             repetition_count = (
-                min(options.prompts, len(prompts.texts(case))) if case.one_by_one else options.repetitions
+                min(options.prompts, len(prompts.texts(case))) if case.is_single_prompt else options.repetitions
             )
             runner.measure(case, arms, prompts, repetition_count)
     versus = {arm.name: arm.versus for arm in arms if arm.versus}
@@ -150,7 +150,7 @@ def _remote_arms(options: BenchOptions) -> list[BenchArm]:
     server_args = options.target, options.speculative, options.capacity, options.verifier_arguments
     arms = [
         BenchArm(alone_name, sequential, TARGET_ONLY),
-        BenchArm(local_name, ServerOnShare(f"dspark serve {cores_label}", *server_args, cores), versus=alone_name),
+        BenchArm(local_name, PinnedServer(f"dspark serve {cores_label}", *server_args, cores), versus=alone_name),
     ]
     for delay_ms in options.delays_ms:
         name = f"remote, {delay_ms:g} ms"

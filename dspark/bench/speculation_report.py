@@ -41,7 +41,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from dspark.bench.endpoint_view import MetricsReading
-from dspark.bench.record import BenchRecord, Repetition, median, pooled, pooled_ratio, ratios, remarks, shown
+from dspark.bench.record import BenchRecord, Repetition, format_optional, median, pooled, pooled_ratio, ratios, remarks
 from dspark.bench.report import three_quartiles
 
 ALONE = "alone"
@@ -85,8 +85,8 @@ def _arm_figures(
         "speedup_quartiles": three_quartiles(speedups),
         "decode_tok_s": median([repetition.decode_rate for repetition in repetitions if repetition.decode_rate]),
         "decode_speedup": median(ratios(repetitions, alone, "decode_rate")),
-        "ttft_ms": round(1000 * statistics.median(repetition.first_s for repetition in repetitions), 1),
-        "ttft_ratio": median(ratios(repetitions, alone, "first_s")),
+        "ttft_ms": round(1000 * statistics.median(repetition.ttft_s for repetition in repetitions), 1),
+        "ttft_ratio": median(ratios(repetitions, alone, "ttft_s")),
         **_speculation_figures(repetitions),
     }
     if versus:
@@ -168,8 +168,8 @@ def as_table(result: Mapping[str, Any]) -> str:
 def _row(name: str, figures: Mapping[str, Any]) -> str:
     notes = []
     if versus := figures.get("versus"):
-        overall_speedup = shown(versus["speedup_median"])
-        decode_speedup = shown(versus["decode_speedup"])
+        overall_speedup = format_optional(versus["speedup_median"])
+        decode_speedup = format_optional(versus["decode_speedup"])
         notes.append(f"over '{versus['arm']}' {overall_speedup}, after the first {decode_speedup}")
         if drafter_ms := figures["round_ms"].get("drafter"):
             notes.append(f"drafter {drafter_ms:.1f} ms, pass {figures['round_ms']['verify']:.1f} ms")
@@ -181,13 +181,13 @@ def _row(name: str, figures: Mapping[str, Any]) -> str:
         notes.append(f"{figures['accepted_prediction_tokens']} predicted tokens accepted")
     return _format_row(
         f"  {name}",
-        shown(figures["tok_s"], 1),
-        shown(figures["speedup"]),
-        " .. ".join(map(shown, figures["speedup_quartiles"][::2])),
-        shown(figures["decode_tok_s"], 1),
-        shown(figures["decode_speedup"]),
-        shown(figures["tokens_per_step"]),
-        shown(figures["ttft_ms"], 0),
-        shown(figures["ttft_ratio"]),
+        format_optional(figures["tok_s"], 1),
+        format_optional(figures["speedup"]),
+        " .. ".join(map(format_optional, figures["speedup_quartiles"][::2])),
+        format_optional(figures["decode_tok_s"], 1),
+        format_optional(figures["decode_speedup"]),
+        format_optional(figures["tokens_per_step"]),
+        format_optional(figures["ttft_ms"], 0),
+        format_optional(figures["ttft_ratio"]),
         "; ".join(notes),
     )

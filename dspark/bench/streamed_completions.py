@@ -29,13 +29,13 @@ class RequestFailed(UserError):
 
 @dataclass(frozen=True, slots=True)
 class TimedCompletion:
-    """A timed answer, with its TTFT in `first_s` and its tokens as the server counts them.
+    """A timed answer, with its TTFT in `ttft_s` and its tokens as the server counts them.
 
     `gaps_s` are the times between the arrivals of tokens. `predicted_tokens` were accepted from the request's
     `prediction`. `speculation` has a dspark server's draft counters. `token_ids` needs `dspark_token_origins`.
     """
 
-    first_s: float
+    ttft_s: float
     total_s: float
     prompt_tokens: int
     completion_tokens: int
@@ -133,7 +133,7 @@ def _read(began_s: float, pieces: Sequence[tuple[float, bytes]]) -> TimedComplet
         raise RequestFailed(f"the stream ended without its tokens and usage: {failure or text[-500:]!r}")
     choices = [choice for event in events for choice in event.get("choices") or ()]
     return TimedCompletion(
-        first_s=arrivals[0] - began_s,
+        ttft_s=arrivals[0] - began_s,
         total_s=pieces[-1][0] - began_s,
         prompt_tokens=usage["prompt_tokens"],
         completion_tokens=usage["completion_tokens"],

@@ -249,7 +249,7 @@ class _Comparison:
     def _time_answer(self, arm: BenchArm, request: ApiRequest) -> _Timing | None:
         """Return the server's own account of one answer, or None if it refuses the request."""
         counters_before = arm.server.counters()
-        with self._runner.cores_watched(arm.server):
+        with self._runner.record_other_cpu_use(arm.server):
             if not self._send(arm, request, self._options.max_tokens):
                 return None
         counter_increases = MetricsReading(
@@ -284,7 +284,7 @@ class _Comparison:
 def _limited_body(request: ApiRequest, max_tokens: int, default_max_tokens: int | None) -> dict[str, Any]:
     """Return the request's body, with a limit of `max_tokens` unless it would be served with a lower one."""
     fields, _ = request.parse()
-    limit = min(max_tokens, fields.asked_tokens() or default_max_tokens or max_tokens)
+    limit = min(max_tokens, fields.requested_max_tokens() or default_max_tokens or max_tokens)
     body = {name: value for name, value in request.body().items() if name not in _LIMIT_FIELDS}
     if fields.min_tokens:
         body["min_tokens"] = min(fields.min_tokens, limit)

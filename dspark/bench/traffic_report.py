@@ -8,7 +8,7 @@ import math
 from collections.abc import Mapping
 from typing import Any
 
-from dspark.bench.record import NOTABLE_CORES, shown
+from dspark.bench.record import NOTABLE_CORES, format_optional
 from dspark.process.output.tables import as_columns
 
 TARGET_ALONE = "no drafts"
@@ -34,7 +34,7 @@ def as_table(result: Mapping[str, Any]) -> str:
     choices = result["choices"]
     rows = [["", *(heading for heading, _ in _COLUMNS.values())]]
     for name, figures in choices.items():
-        rows.append([name, *(shown(figures.get(key), digits) for key, (_, digits) in _COLUMNS.items())])
+        rows.append([name, *(format_optional(figures.get(key), digits) for key, (_, digits) in _COLUMNS.items())])
     today = choices[TODAY]
     remembered_count = max(figures["remembered"] for figures in choices.values())
     lines = [

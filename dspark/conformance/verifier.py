@@ -91,8 +91,8 @@ class _Request:
         """Extend the lease's running hash of the text over all tokens before the anchor."""
         lease = self.lease
         end = len(self.tokens) - 1
-        lease.digest = prefix_digest(self.tokens[lease.known : end], lease.digest)
-        lease.known = end
+        lease.digest = prefix_digest(self.tokens[lease.context_end : end], lease.digest)
+        lease.context_end = end
 
 
 class MockEngineRequests:

@@ -102,7 +102,7 @@ def capture(
     ] = 0,
 ) -> None:
     """Stand between a verifier and a drafter: pass frames, record them, and inject faults by rule."""
-    from dspark_proto.capture import CaptureWriter, Middle, RuleError, parse_rule
+    from dspark_proto.capture import CaptureWriter, FaultProxy, RuleError, parse_rule
 
     try:
         rules = [parse_rule(text) for text in rule or ()]
@@ -114,7 +114,7 @@ def capture(
     except OSError as error:
         server.close()
         _exit_with_error(f"--output {error}", USAGE)
-    middle = Middle(server, lambda: _connect(to), rules, seed, writer, _transport_kind(listen), _log_fault)
+    middle = FaultProxy(server, lambda: _connect(to), rules, seed, writer, _transport_kind(listen), _log_fault)
     try:
         _run_until_signal(middle.turn, seconds, f"middle ready {middle.endpoint}")
     finally:

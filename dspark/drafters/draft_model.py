@@ -33,7 +33,7 @@ from dspark.drafters.translation.frames import turns_of
 from dspark.drafters.translation.view import WordTranslator
 from dspark.drafters.translation.vocabulary import TranslationVocabulary
 from dspark.hub import hub
-from dspark.hub.model_files import OnlyGgufError, described
+from dspark.hub.model_files import OnlyGgufError, read_model_config
 from dspark.models import families
 from dspark.models.config import DecoderConfig, ModelConfigError, TargetSizes
 from dspark.models.engines import register
@@ -96,7 +96,7 @@ class ModelSpec:
     max_depth: int = MAX_DEPTH
     default_depth: int = 8
     default_support: None = None
-    tail: None = None
+    sliding_window: None = None
     draft_window: int | None = DEFAULT_DRAFT_WINDOW
 
     @property
@@ -113,7 +113,7 @@ class ModelSpec:
         with _reworded_errors(self.location):
             self.located.download()
 
-    def needs(self, target: TargetOutline) -> RequiredTensors:
+    def required_tensors(self, target: TargetOutline) -> RequiredTensors:
         self.download()
         turns = turns_of(register.read_tokenizer(self.source))
         return RequiredTensors(
@@ -125,7 +125,7 @@ class ModelSpec:
 
         Raises ModelConfigError if translation is needed but impossible.
         """
-        with _reworded_errors(self.location), self.located.files.named():
+        with _reworded_errors(self.location), self.located.files.naming_repository_in_errors():
             draft_table = token_table.of_draft_model(self.source)
         return draft_table.digest == tokenizer_hash or not _differing_table(self.location, draft_table, target)
 
@@ -147,7 +147,7 @@ class ModelSpec:
 
     def engine(self, options: ModelEngineOptions) -> ModelEngine:
         """Return the engine that a worker with these options would choose. Raises ModelConfigError."""
-        with self.located.files.named():
+        with self.located.files.naming_repository_in_errors():
             return _choose_engine(self.source, options)
 
 
@@ -158,7 +158,7 @@ def is_gguf_name(where: str) -> bool:
     if looks_like_gguf:
         return True
     try:
-        described(where)
+        read_model_config(where)
     except ModelConfigError as error:
         return isinstance(error, OnlyGgufError)
     return False
@@ -168,7 +168,7 @@ def claims(where: str) -> bool:
     if where == EMBEDDED or is_gguf_name(where):
         return True
     try:
-        raw = described(where)
+        raw = read_model_config(where)
     except ModelConfigError:
         return False
     # A model of a known family is claimed even where every engine refuses it, so that `read` gives their reasons.
@@ -182,7 +182,7 @@ def claims(where: str) -> bool:
 def read(where: str, target: DecoderConfig | TargetSizes) -> ModelSpec:
     with _reworded_errors(where):
         located = locate(where)
-        with located.files.named():
+        with located.files.naming_repository_in_errors():
             description = register.choose(located.source, ModelEngineOptions()).description
             if not located.files.is_whole:
                 token_table.of_draft_model(located.source)
@@ -233,7 +233,7 @@ def load(location: Path, target: TargetOutline, loading: LoadSettings) -> Drafte
         logit_count = description.vocab_size if translator else shared_vocab_size
         shortlists = _shortlists(cast("PackedTarget", model), logit_count, loading)
     # Guessed tokens are nearly free only in a memory-bound pass, and a recurrent state might not roll them back.
-    is_memory_bound = takes_shortlist(engine) and description.even_passes
+    is_memory_bound = takes_shortlist(engine) and description.has_constant_pass_time
     guesses_drafts = is_memory_bound and description.rollback is None
     has_corpus = guesses_drafts and draft_table.digest == PHRASES_TOKENIZER_HASH
     drafter = (
@@ -244,7 +244,7 @@ def load(location: Path, target: TargetOutline, loading: LoadSettings) -> Drafte
             description.vocab_size,
             shared_vocab_size,
             stop_below,
-            even_passes=description.even_passes,
+            has_constant_pass_time=description.has_constant_pass_time,
             shortlists=shortlists,
             ngram_stop_below=NGRAM_STOP_BELOW if has_corpus and loading.stop_below is None else None,
         )
@@ -255,7 +255,7 @@ def load(location: Path, target: TargetOutline, loading: LoadSettings) -> Drafte
     if has_corpus:
         drafter.ngram_guesser = NgramGuesser(lambda: _read_corpus(description.vocab_size))
     if is_on_gpu:
-        drafter.slice_tokens = GPU_PREFILL_CHUNK_TOKENS
+        drafter.prefill_chunk_tokens = GPU_PREFILL_CHUNK_TOKENS
     return drafter
 
 

@@ -1,8 +1,7 @@
 """The draft context window: the part of a long text that a drafter reads (`--draft-reach`).
 
-*Taps* are the target's hidden states, which
-some drafters read instead of tokens. A *block drafter*, such as DSpark, computes all drafts of a round in one pass. A
-`DrafterSpec`'s `tail` is the sliding window of the drafter's attention.
+*Taps* are the target's hidden states, which some drafters read instead of tokens. A *block drafter*, such as DSpark,
+computes all drafts of a round in one pass. `DrafterSpec.sliding_window` is the window of the drafter's attention.
 
 The window slides in large steps, because the tokens that remain in it must be recomputed after each step. Its start is
 a function of the text's length alone. Verifier and worker therefore agree on it without a message, and a request gets
@@ -51,13 +50,13 @@ class SlidingDraftWindow(NamedTuple):
         """The number of positions that remain in a full window when it slides."""
         return self.size - self.step
 
-    def start(self, end: int) -> int:
+    def count_dropped(self, end: int) -> int:
         """Return how many positions the window drops from a context of length `end`."""
         return max(0, -((self.size - end) // self.step) * self.step)  # the excess, rounded up to whole steps
 
-    def first(self, end: int) -> int:
+    def first_kept_position(self, end: int) -> int:
         """Return the first position after the dropped positions, or 0 if none are dropped."""
-        dropped = self.start(end)
+        dropped = self.count_dropped(end)
         return dropped + self.opening if dropped else 0
 
 
@@ -70,7 +69,7 @@ def with_draft_window(spec: DrafterSpec, window_tokens: int | None) -> DrafterSp
 
 def positions_read(spec: DrafterSpec) -> int | None:
     """Return the maximum number of positions that affect a draft, or None if all do."""
-    return min(filter(None, (spec.tail, spec.draft_window)), default=None)
+    return min(filter(None, (spec.sliding_window, spec.draft_window)), default=None)
 
 
 def max_running_taps(spec: DrafterSpec, context: int) -> int:
@@ -96,9 +95,9 @@ def window_of(spec: DrafterSpec, length: int) -> SlidingDraftWindow:
     if not spec.tap_width:
         return window
     if spec.draft_window:
-        needs_opening = not spec.tail and not drafts_in_passes(spec)  # a block drafter with full attention
+        needs_opening = not spec.sliding_window and not drafts_in_passes(spec)  # a block drafter with full attention
         return SlidingDraftWindow.with_opening(length) if needs_opening else window
-    return SlidingDraftWindow(length, max(window.step, length - (spec.tail or _MIN_KEPT_TAPS)))
+    return SlidingDraftWindow(length, max(window.step, length - (spec.sliding_window or _MIN_KEPT_TAPS)))
 
 
 def limit_to_window(spec: DrafterSpec, footprint: Footprint) -> Footprint:

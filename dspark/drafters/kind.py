@@ -81,7 +81,7 @@ class DrafterSpec(Protocol):
         """The default top-k of a draft distribution, or None to choose it by the temperature."""
 
     @property
-    def tail(self) -> int | None:
+    def sliding_window(self) -> int | None:
         """The sliding window of the network's attention, or None if it attends to its whole context."""
 
     @property
@@ -121,7 +121,7 @@ class RequiredTensors(NamedTuple):
 class Portable(Protocol):
     """A `DrafterSpec` whose drafter can run on a paired machine, which downloads its tensors from the server."""
 
-    def needs(self, target: TargetOutline) -> RequiredTensors:
+    def required_tensors(self, target: TargetOutline) -> RequiredTensors:
         """Return the tensors that the other machine needs, and download any that this disk lacks.
 
         Raises ModelConfigError, also to say why the drafter cannot run elsewhere.
@@ -171,7 +171,7 @@ class DraftPolicy:
         return self.lane is not Lane.RATIO
 
     @property
-    def certain(self) -> bool:
+    def is_one_hot(self) -> bool:
         """Whether each distribution that is sent puts all its mass on the drafted token."""
         return self.ids_only or self.temperature == 0
 
@@ -197,7 +197,7 @@ class DraftChain:
     policy: DraftPolicy
     tokens: list[int]
     """The tokens after the slot's context: the anchor, then the drafts so far."""
-    remember: bool = False
+    works_ahead: bool = False
     """Whether the worker works ahead for this request, and will ask for other continuations after the round."""
     work_is_fixed: bool = False
     """Whether sampling has begun in `ratio` mode.
@@ -231,7 +231,7 @@ class DrafterSlots(Protocol):
     """A chain ends once the probability that all of it is accepted falls below this. It is 0 if drafts cost nothing."""
     works_ahead: bool
     """Whether it can draft between rounds. It then needs no taps, and can predict after any prefix of a chain."""
-    even_passes: bool
+    has_constant_pass_time: bool
     """Whether a pass takes the same time for every token, which is not so with MoE routing or another tokenizer."""
 
     def open(self, slot: int, scope: Hashable) -> None:
@@ -252,7 +252,7 @@ class DrafterSlots(Protocol):
         A drafter that reads only tokens may get taps of width 0.
         """
 
-    def move(self, slot: int, start: int) -> None:
+    def slide_window(self, slot: int, start: int) -> None:
         """Slide the context window, so that it has dropped `start` positions since `open`, usually the earliest.
 
         The drafter has received the tokens up to `start`. The taps from there on are added again, and positions keep
@@ -282,8 +282,8 @@ class TreeDrafter(HostDrafter, Protocol):
     def branch_logits(self, chains: Sequence[DraftChain]) -> Iterator[tuple[int, DraftOutput | None]]:
         """Run at most one pass for these chains of one slot, and yield the index and output of each that is finished.
 
-        Unfinished chains are asked for again. With `even_passes`, a chain always finishes if just its last token is
-        new.
+        Unfinished chains are asked for again. With `has_constant_pass_time`, a chain always finishes if just its
+        last token is new.
         """
 
 
@@ -316,7 +316,7 @@ class GpuRoundShape(NamedTuple):
 class DeviceDrafter(DrafterSlots, Protocol):
     """A drafter whose logits stay on a GPU, in `buffers`. `spans` lists the values that `stage` can return.
 
-    `first` and `next` may be captured as CUDA graphs: they depend on nothing but device memory, batch and span.
+    `predict_first` and `predict_next` may be captured as CUDA graphs: they read only device memory, batch and span.
     """
 
     @property
@@ -326,7 +326,7 @@ class DeviceDrafter(DrafterSlots, Protocol):
     def spans(self) -> list[int]: ...
 
     @property
-    def eager_because(self) -> str | None:
+    def eager_reason(self) -> str | None:
         """The reason why its steps cannot be captured as CUDA graphs, or None if they can."""
 
     def ready(self, chains: Sequence[DraftChain]) -> list[bool]:
@@ -341,10 +341,10 @@ class DeviceDrafter(DrafterSlots, Protocol):
     def upload(self, batch: int) -> None:
         """Start copying the staged inputs of `batch` requests to the GPU."""
 
-    def first(self, shape: GpuRoundShape) -> None:
+    def predict_first(self, shape: GpuRoundShape) -> None:
         """Compute the outputs after the anchors."""
 
-    def next(self, shape: GpuRoundShape) -> None:
+    def predict_next(self, shape: GpuRoundShape) -> None:
         """Compute the outputs after the tokens that were just drawn."""
 
     def record_drafts(self, chain: DraftChain, drafts: Sequence[int]) -> int:
@@ -360,13 +360,13 @@ Drafter = HostDrafter | DeviceDrafter
 class ColocatedTarget(NamedTuple):
     """The target and its KV cache, for a drafter that runs in the target's process and thread.
 
-    `place` takes a drafter slot whose request is waiting for drafts. It returns that request's slot in the target's KV
-    cache, and its number of committed tokens.
+    `locate_slot` takes a drafter slot whose request is waiting for drafts. It returns that request's slot in the
+    target's KV cache, and its number of committed tokens.
     """
 
     target: Target
     cache: Any
-    place: Callable[[int], tuple[int, int] | None]
+    locate_slot: Callable[[int], tuple[int, int] | None]
 
 
 @dataclass(frozen=True, slots=True)
@@ -396,7 +396,7 @@ class LoadSettings:
     """The number of leading token ids in every shortlist: 0 for all, None for the default."""
     pool: int | None = None
     """The size of the KV pool that all slots share, in tokens, if the drafter's footprint `has_kv_pool`."""
-    beside: ColocatedTarget | None = None
+    colocated_target: ColocatedTarget | None = None
     """The target, if the drafter runs in the target's process."""
     turns: tuple[str, ...] | None = None
     """The value of `RequiredTensors.turns` on a paired machine, which runs no chat template even if this is empty."""

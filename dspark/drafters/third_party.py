@@ -36,7 +36,7 @@ class ThirdPartySpec:
     max_depth: int = DEPTH_MAX
     default_depth: int = 5
     default_support: int = 32
-    tail: None = None
+    sliding_window: None = None
     draft_window: int | None = None
     max_context: int = POSITION_MAX
 

@@ -103,7 +103,8 @@ def list_tags(repository: str, name: str, known_names: list[str]) -> list[str]:
     short_name = gguf_names.short_name(name)
     file_tag = gguf_names.file_tag(name)
     quantisations = [match[0] for match in gguf_names.QUANTISATION.finditer(short_name)]
-    same_named_ggufs = [other for other in gguf_names.models(known_names) if gguf_names.short_name(other) == short_name]
+    gguf_models = gguf_names.list_models(known_names)
+    same_named_ggufs = [other for other in gguf_models if gguf_names.short_name(other) == short_name]
     display_tags = [file_tag] if "/" in file_tag or len(same_named_ggufs) > 1 else [*quantisations, file_tag]
     other_tags = [*quantisations, short_name, name.rpartition("/")[2], name.removesuffix(".gguf")]
     return [*filter(selects_only_this_file, display_tags), name, *filter(selects_only_this_file, other_tags)]
@@ -112,7 +113,7 @@ def list_tags(repository: str, name: str, known_names: list[str]) -> list[str]:
 def list_downloaded(repository: str) -> list[str]:
     """Return the repository's complete models in the cache, under their names in `dspark ls`."""
     names = [repository] if versions.find(repository, versions.CHECKPOINT) else []
-    for gguf in gguf_names.models(hub_cache.list_ggufs(repository), is_whole_list=False):
+    for gguf in gguf_names.list_models(hub_cache.list_ggufs(repository), is_whole_list=False):
         if any(hub_cache.is_whole(snapshot, gguf) for snapshot in hub_cache.list_snapshots(repository)):
             tags = list_tags(repository, gguf, list_known_files(repository))
             names.append(f"{repository}:{tags[0]}")

@@ -32,7 +32,7 @@ Progress = Callable[[str, int], None]
 
 
 def fetch(listed: CommitListing, names: Sequence[str]) -> Path:
-    """Download the files in `names` that the snapshot lacks, and return it. `hub_api.diagnosis` explains any error."""
+    """Download the files in `names` that the snapshot lacks, and return it. See `hub_api.classify_error` for errors."""
     from huggingface_hub import constants
 
     snapshot = listed.snapshot

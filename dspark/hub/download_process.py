@@ -31,7 +31,7 @@ def _download(_: bytes, job_fields: list[Any]) -> CallReply:
         futures = [pool.submit(downloader.download, file) for file in job.files]
         if error := next(filter(None, (future.exception() for future in as_completed(futures))), None):
             pool.shutdown(wait=False, cancel_futures=True)
-            failure = hub_api.diagnosis(error)
+            failure = hub_api.classify_error(error)
             return CallReply([failure.cause, str(failure)])
     return CallReply()
 

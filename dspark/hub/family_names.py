@@ -30,7 +30,7 @@ def normalize(name: str) -> str:
     return re.sub(r"(?<=[a-z])-(?=\d)", "", name.lower())
 
 
-def find_namesake(name: str) -> catalog.CatalogModel | None:
+def find_catalog_equivalent(name: str) -> catalog.CatalogModel | None:
     """Return the catalog's model with the same family and size as `name`, whatever its publisher and quantisation.
 
     `name` may come from the hub, Ollama or LM Studio, or be that of a folder or of a file without its suffix.

@@ -38,7 +38,7 @@ def stream(url: str, metadata: HfFileMetadata, offset: int, *, allows_xet: bool)
                 offset += len(chunk)
             return
         except Exception as error:  # Xet may be missing, or blocked by a firewall
-            say(f"Xet has failed ({hub_api.diagnosis(error)}), so the download goes on over plain HTTP")
+            say(f"Xet has failed ({hub_api.classify_error(error)}), so the download goes on over plain HTTP")
     if metadata.size and metadata.size > MAX_REQUEST_BYTES:
         yield from _stream_http_ranges(url, offset, metadata.size)
     else:

@@ -38,7 +38,7 @@ def in_head_folder(name: str) -> bool:
     return PurePosixPath(name).parent.name.upper() == "MTP"
 
 
-def models(names: Sequence[str], *, is_whole_list: bool = True) -> list[str]:
+def list_models(names: Sequence[str], *, is_whole_list: bool = True) -> list[str]:
     """Return the GGUFs that are models, with a split GGUF represented by its first part.
 
     `is_whole_list` says that `names` are all the repository's files. If every one of them then has a word such as
@@ -58,7 +58,7 @@ def pick(names: Sequence[str], tag: str, *, is_whole_list: bool = True) -> str |
         if len(exact_matches) > 1:
             raise ModelConfigError(f"several files have the name {tag}: give the tag {' or '.join(exact_matches)}")
         return exact_matches[0]
-    model_names = models(names, is_whole_list=is_whole_list)
+    model_names = list_models(names, is_whole_list=is_whole_list)
     if not is_quantisation(tag) and any(name.startswith(f"{tag}/") for name in model_names):
         tag += "/"
     folder, slash, tag = tag.rpartition("/")

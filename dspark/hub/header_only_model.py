@@ -105,7 +105,7 @@ class _SparseFile:
 
     def fill(self, start: int, count: int) -> bytes:
         """Download `count` bytes from the offset `start` into the copy, and return them."""
-        self.size, part = hub_api.part_of(self._listed.repository, self._listed.commit, self._name, start, count)
+        self.size, part = hub_api.fetch_range(self._listed.repository, self._listed.commit, self._name, start, count)
         with _as_disk_errors(), self.path.open("r+b") as file:
             system.extend_sparse_file(file.fileno(), self.size)
             file.seek(start)

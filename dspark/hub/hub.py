@@ -56,7 +56,7 @@ from dspark.models.text.tokenizer_files import COMPAT_FOLDER, COMPAT_TOKENIZER, 
 from dspark.process.files import shared_files
 
 NAME = model_names.HUB_NAME
-DESCRIPTIONS = [
+METADATA_FILES = [
     "config.json",
     "generation_config.json",
     "hf_quant_config.json",
@@ -78,7 +78,7 @@ DESCRIPTIONS = [
     readout.LOGIT_SCORE_FILE,
 ]
 """The files that dspark reads besides the weights. They are downloaded first."""
-REMEMBERED_S = 24 * 3600
+FAILURE_CACHE_S = 24 * 3600
 """The time for which a refusal or a timeout of the hub is remembered, so that not every start waits for it."""
 
 Check = Callable[[dict[str, Any]], object]
@@ -142,9 +142,9 @@ class LocatedModel:
         assert self.listed is not None
         weights = gguf_files(gguf) if gguf else self.weights
         is_gguf = gguf or self.path.suffix == ".gguf"
-        description_names = [] if is_gguf else DESCRIPTIONS
+        description_names = [] if is_gguf else METADATA_FILES
         description_files = [self.path / name for name in description_names if (self.path / name).is_file()]
-        with explained(self.listed.repository, self.tag, self.role):
+        with explaining_errors(self.listed.repository, self.tag, self.role):
             folder = self._header_cleanup.enter_context(header_only_model(self.listed, weights, description_files))
         if folder is None:
             return None
@@ -152,7 +152,7 @@ class LocatedModel:
         return folder / weights[0] if is_gguf else folder
 
     @contextmanager
-    def named(self) -> Iterator[None]:
+    def naming_repository_in_errors(self) -> Iterator[None]:
         """Make an error in the block name the repository, instead of the temporary folder of its headers."""
         try:
             yield
@@ -166,7 +166,7 @@ class LocatedModel:
         """Return the tags of the repository's largest other GGUFs below `max_bytes`, as text for an error."""
         if (listed := self.listed) is None or self.path.suffix != ".gguf":
             return ""
-        other_names = (name for name in gguf_names.models(list(listed.files)) if name != self.weights[0])
+        other_names = (name for name in gguf_names.list_models(list(listed.files)) if name != self.weights[0])
         sizes = {name: _total_bytes(listed, gguf_files(name)) for name in other_names}
         fitting_names = sorted((name for name in sizes if 0 < sizes[name] < max_bytes), key=lambda name: -sizes[name])
         return ", ".join(f":{gguf_names.file_tag(name)} ({sizes[name] / 1e9:,.1f} GB)" for name in fitting_names[:3])
@@ -176,7 +176,7 @@ class LocatedModel:
         if (listed := self.listed) is not None:
             repository = listed.repository
             is_gguf = self.path.suffix == ".gguf"
-            with explained(repository, self.tag, self.role):
+            with explaining_errors(repository, self.tag, self.role):
                 fetch_weights(listed, f"{self.model} of {repository}" if is_gguf else repository, self.weights)
             if not self.is_staged:
                 self.activate(listed)
@@ -188,7 +188,7 @@ class LocatedModel:
         """Let the model's name stand for the files that were downloaded from `listed`. Raises ModelConfigError."""
         repository = listed.repository
         is_checkpoint = self.model == versions.CHECKPOINT
-        with explained(repository, self.tag, self.role):
+        with explaining_errors(repository, self.tag, self.role):
             # vLLM and transformers find a checkpoint only through `refs/main`.
             if is_checkpoint or self.is_staged or hub_cache.cached_snapshot(repository) is None:
                 versions.move_main(listed, may_hide_files=is_checkpoint)
@@ -248,7 +248,7 @@ def locate(where: str, role: _Role = _TARGET, check: Check | None = None) -> Loc
     repository, _, tag = resolved.name.partition(":")
     cached_path = _cached(repository, tag, role)
     if cached_path is None:
-        with explained(repository, tag, role):
+        with explaining_errors(repository, tag, role):
             return _on_hub(repository, tag, role, check)
     _pin_cached(repository, cached_path)
     if cached_path.is_dir() and role is _TARGET:
@@ -282,7 +282,7 @@ def _model_id_at(repository: str, path: Path) -> str:
 def stage_update(name: str) -> LocatedModel:
     """Locate the newest version of ORG/NAME[:TAG], without changing what the name means. Raises ModelConfigError."""
     repository, _, tag = name.partition(":")
-    with explained(repository, tag):
+    with explaining_errors(repository, tag):
         listed = hub_api.listing(repository)
         versions.keep(listed, _choose_model(listed, tag, _TARGET))
         return replace(_locate_in_listing(listed, tag, _TARGET, None), is_staged=True)
@@ -340,7 +340,7 @@ def _on_hub(repository: str, tag: str, role: _Role, check: Check | None) -> Loca
         if guessed_gguf is None:
             raise
         file = _model_id_at(repository, guessed_gguf)
-        reason = hub_api.diagnosis(error)
+        reason = hub_api.classify_error(error)
         say_once(f"taking {file} from the cache, since the hub cannot be asked which file {name} means ({reason})")
         return LocatedModel(guessed_gguf)
     model = choices.find_outdated_choice(repository, tag, listed) or _choose_model(listed, tag, role)
@@ -364,12 +364,12 @@ def _list_unless_timed_out(repository: str) -> CommitListing:
     """
     note = _failure_note_path(f"the listing of {repository}")
     with suppress(OSError):
-        if 0 <= time.time() - note.stat().st_mtime < REMEMBERED_S:
+        if 0 <= time.time() - note.stat().st_mtime < FAILURE_CACHE_S:
             raise HubError("silence", "it has timed out within the last day; `dspark pull --update` asks again")
     try:
         return hub_api.listing(repository, patient=False)
     except Exception as error:  # huggingface_hub's error types vary by release
-        if hub_api.diagnosis(error).cause == "silence":
+        if hub_api.classify_error(error).cause == "silence":
             with suppress(OSError):  # a cache may be read-only
                 shared_files.put_bytes(note, b"")
         raise
@@ -386,7 +386,8 @@ def _locate_in_listing(listed: CommitListing, tag: str, role: _Role, check: Chec
     if model != versions.CHECKPOINT:
         return LocatedModel(listed.snapshot / model, listed, gguf_files(model), tag, role)
     redundant_name = "tekken.json" if "tokenizer.json" in listed.files else None
-    folder = download.fetch(listed, [name for name in DESCRIPTIONS if name in listed.files and name != redundant_name])
+    metadata_names = [name for name in METADATA_FILES if name in listed.files and name != redundant_name]
+    folder = download.fetch(listed, metadata_names)
     if check:
         check(read_json(folder / "config.json"))
     return LocatedModel(folder, listed, for_text(folder, _list_weight_files(listed)), tag, role)
@@ -403,7 +404,7 @@ def _choose_gguf(listed: CommitListing, tag: str, role: _Role) -> str:
         raise role.refusal(listed.repository, str(error)) from None
     if default_gguf := gguf_names.pick(list(listed.files), ""):
         example = f"{listed.repository}:{gguf_names.file_tag(default_gguf)}"
-        offered_tags = ", ".join(map(gguf_names.file_tag, gguf_names.models(list(listed.files))))
+        offered_tags = ", ".join(map(gguf_names.file_tag, gguf_names.list_models(list(listed.files))))
         reason = f"{message_start} no GGUF for :{tag}: name one as in {example}; it has {offered_tags}"
         raise role.refusal(listed.repository, reason)
     if ADAPTER_CONFIG in listed.files:
@@ -433,7 +434,7 @@ def _list_weight_files(listed: CommitListing) -> list[str]:
     return names if names and not is_stale else [SINGLE]
 
 
-def download_obstacle(repository: str, *, ask_again: bool) -> HubError | None:
+def find_download_failure(repository: str, *, ask_again: bool) -> HubError | None:
     """Return why a model cannot be downloaded, or None if one small request succeeds.
 
     A refusal or a timeout is remembered for a day, or until the hub's address or the token changes. `ask_again` ignores
@@ -442,14 +443,14 @@ def download_obstacle(repository: str, *, ask_again: bool) -> HubError | None:
     note = _failure_note_path(repository)
     with suppress(OSError, ValueError):
         age_s = time.time() - note.stat().st_mtime
-        if not ask_again and 0 <= age_s < REMEMBERED_S:
+        if not ask_again and 0 <= age_s < FAILURE_CACHE_S:
             cause, _, reason = note.read_text("utf-8").partition("\n")
             return HubError(cast(hub_api.Cause, cause), f"{reason}, {age_s / 3600:.0f} h ago")
     try:
         with suppress(hub_api.NoRangesError):
-            hub_api.part_of(repository, "main", "config.json", 0, 1)
+            hub_api.fetch_range(repository, "main", "config.json", 0, 1)
     except Exception as error:  # huggingface_hub's error types vary by release
-        failure = hub_api.diagnosis(error)
+        failure = hub_api.classify_error(error)
         if failure.cause == "gated":
             failure = HubError("gated", "it is gated")
         if failure.cause in ("gated", "unknown name", "refused", "silence"):
@@ -470,14 +471,14 @@ def _failure_note_path(request: str) -> Path:
 
 
 @contextmanager
-def explained(repository: str, tag: str = "", role: _Role = _TARGET) -> Iterator[None]:
+def explaining_errors(repository: str, tag: str = "", role: _Role = _TARGET) -> Iterator[None]:
     """Turn any error of the hub's client in the block into an UnavailableError that names the remedy."""
     try:
         yield
     except ModelConfigError:
         raise
     except Exception as error:  # the client passes on its HTTP library's errors, which vary by release
-        failure = hub_api.diagnosis(error)
+        failure = hub_api.classify_error(error)
         if disk_problem := _explain_disk_failure(failure):
             raise role.refusal(repository, disk_problem) from None
         include_option = f' --include "*{tag}*"' if tag else ""

@@ -145,7 +145,7 @@ def _parse_file_entry(entry: dict[str, Any]) -> HubFile:
     return HubFile(entry["rfilename"], size or 0, digest if has_valid_digest else "")
 
 
-def part_of(
+def fetch_range(
     repository: str, commit: str, name: str, start: int, count: int, *, patient: bool = True
 ) -> tuple[int, bytes]:
     """Return a file's size, and up to `count` bytes from `start`. Raises NoRangesError and the client's errors."""
@@ -162,8 +162,8 @@ def part_of(
     return size, part
 
 
-def public_part(repository: str, commit: str, name: str, start: int, count: int) -> Iterator[bytes]:
-    """Stream a byte range without retries or the user's token. It raises the same errors as `part_of`."""
+def stream_public_range(repository: str, commit: str, name: str, start: int, count: int) -> Iterator[bytes]:
+    """Stream a byte range without retries or the user's token. It raises the same errors as `fetch_range`."""
     with _request_range(repository, commit, name, start, count, patient=False, public=True) as (_, reply):
         for chunk in reply.iter_raw():
             count -= len(chunk)
@@ -196,7 +196,7 @@ def is_refused_url(error: Exception) -> bool:
     return bool(error.response.status_code == 403 and error.response.request.method == "GET")
 
 
-def diagnosis(error: BaseException) -> HubError:
+def classify_error(error: BaseException) -> HubError:
     """Return the `HubError` that classifies an error of the client, of its HTTP library, or of the disk."""
     from huggingface_hub import errors
 

@@ -48,7 +48,7 @@ def find(name: str) -> Path | None:
     by_name = {file.split("/", 2)[2]: file for file in reversed(matching_files)}
     if chosen_name := gguf_names.pick(sorted(by_name), tag, is_whole_list=False):
         return models_folder / by_name[chosen_name]
-    if tag and (offered_names := gguf_names.models(sorted(by_name), is_whole_list=False)):
+    if tag and (offered_names := gguf_names.list_models(sorted(by_name), is_whole_list=False)):
         raise ModelConfigError(f"LM Studio has no @{tag} of {key}: download it there, or name one of {offered_names}")
     return None
 
@@ -89,7 +89,7 @@ def list_models(only: str | None = None) -> dict[str, list[Path]]:
     models_folder = _models_folder(home)
     pattern = _GGUF_PATTERN if only is None else glob.escape(only)
     files = [file.relative_to(models_folder).as_posix() for file in visible_files(models_folder, pattern)]
-    names = gguf_names.models(files, is_whole_list=False)
+    names = gguf_names.list_models(files, is_whole_list=False)
     return {name: [models_folder / part for part in gguf_files(name)] for name in names}
 
 

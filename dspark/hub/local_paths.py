@@ -24,7 +24,7 @@ def find(where: str) -> Path | None:
 def list_ggufs(folder: Path, pattern: str = "*.gguf") -> list[Path]:
     """Return a folder's GGUFs that are models, with a split one represented by its first part."""
     names = {gguf_files(file.relative_to(folder).as_posix())[0] for file in visible_files(folder, pattern)}
-    return [folder / name for name in gguf_names.models(sorted(names))]
+    return [folder / name for name in gguf_names.list_models(sorted(names))]
 
 
 def _find_split_gguf(path: Path) -> Path | None:

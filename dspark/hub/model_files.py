@@ -68,7 +68,7 @@ class ModelFiles:
     """The files of one model.
 
     If `repository` is set, `directory` is its snapshot in the cache, and its name is the commit. If `parts` is set,
-    `directory` has sparse copies of the files (see `partial_model`), and `holding` downloads the tensors to be read.
+    `directory` has sparse copies of the files (see `partial_model`), and `fetch_tensors` downloads the needed tensors.
     """
 
     directory: Path
@@ -84,7 +84,7 @@ class ModelFiles:
 
     def descriptions(self) -> list[Path]:
         """Return the files other than the weights, such as the config and the tokenizer, that are on this disk."""
-        candidate_files = {self.directory / name for name in hub.DESCRIPTIONS}
+        candidate_files = {self.directory / name for name in hub.METADATA_FILES}
         candidate_files |= {
             *_first_matching_files(self.directory, CONFIGS),
             *_first_matching_files(self.directory, VOCABULARIES),
@@ -109,7 +109,7 @@ class ModelFiles:
             raise
 
     def _weights_on_hub(self, repository: str) -> list[str]:
-        with hub.explained(repository):
+        with hub.explaining_errors(repository):
             listed = hub_api.listing(repository, self.directory.name)
         return _first_listed_files(listed, (SINGLE, *_WEIGHT_PATTERNS)) or [SINGLE]
 
@@ -130,7 +130,7 @@ class ModelFiles:
                 f"{file} is missing: fetch it, or give a worker what `dspark outline` makes of the whole model"
             )
         logger.info("downloading %s of %s", name, self.repository)
-        with hub.explained(self.repository):
+        with hub.explaining_errors(self.repository):
             return download.fetch(hub_api.listing(self.repository, self.directory.name), [name]) / name
 
     def fetch(self, names: Sequence[str]) -> list[Path]:
@@ -139,7 +139,7 @@ class ModelFiles:
         if missing_names and self.repository is not None:
             commit = self.directory.name
             all_names = self.weights()
-            with hub.explained(self.repository):
+            with hub.explaining_errors(self.repository):
                 listed = hub_api.listing(self.repository, commit)
                 sizes = {file.name: file.size for file in listed.files.values()}
                 missing_bytes = sum(sizes.get(name, 0) for name in missing_names)
@@ -151,7 +151,7 @@ class ModelFiles:
                 download.fetch(listed, missing_names)
         return [self.path(name) for name in names]
 
-    def holding(self, tensors: Collection[str]) -> list[Path]:
+    def fetch_tensors(self, tensors: Collection[str]) -> list[Path]:
         """Return the files that hold these tensors, after downloading at least those tensors."""
         tensor_names = frozenset(tensors)
         files = self.fetch(sorted({file for tensor, file in self.tensors().items() if tensor in tensor_names}))
@@ -178,7 +178,7 @@ class ModelFiles:
         note = hub_api.assets_folder("identities") / (self.directory.name + subset_suffix)
         if note.is_file() and (stored_digest := note.read_text("utf-8")):
             return stored_digest
-        with hub.explained(self.repository):
+        with hub.explaining_errors(self.repository):
             digest = ends_digest(self._fetch_file_ends(self.repository, name) for name in names)
         with suppress(OSError):  # a cache may be read-only
             shared_files.put_bytes(note, digest.encode())
@@ -186,8 +186,8 @@ class ModelFiles:
 
     def _fetch_file_ends(self, repository: str, name: str) -> tuple[int, bytes, bytes]:
         """Return the size, the beginning and the end of a file on the hub, by two range requests."""
-        size, first_bytes = hub_api.part_of(repository, self.directory.name, name, 0, END_BYTES)
-        _, last_bytes = hub_api.part_of(repository, self.directory.name, name, max(0, size - END_BYTES), END_BYTES)
+        size, first_bytes = hub_api.fetch_range(repository, self.directory.name, name, 0, END_BYTES)
+        _, last_bytes = hub_api.fetch_range(repository, self.directory.name, name, max(0, size - END_BYTES), END_BYTES)
         return size, first_bytes, last_bytes
 
 
@@ -259,7 +259,7 @@ def _is_untagged_hub_name(where: str) -> bool:
     return bool(hub.NAME.fullmatch(where)) and ":" not in where and not hub.on_disk(where)
 
 
-def described(where: str, revision: str | None = None) -> dict[str, Any]:
+def read_model_config(where: str, revision: str | None = None) -> dict[str, Any]:
     """Return the config.json of a directory or of ORG/NAME, from the cache if possible. Raises ModelConfigError."""
     folder = Path(where).expanduser()
     cached = None if stores.names_path(where) else versions.find_checkpoint(where, revision)
@@ -298,7 +298,7 @@ def _fetch_descriptions(repository: str, revision: str | None, folder: Path | No
 
     `folder` is the snapshot that the cache already has, if any.
     """
-    with hub.explained(repository):
+    with hub.explaining_errors(repository):
         try:
             listed = hub_api.listing(repository, revision)
         except Exception:  # offline: use what the cache has
@@ -308,11 +308,11 @@ def _fetch_descriptions(repository: str, revision: str | None, folder: Path | No
                 return folder
             raise
         has_checkpoint = choices.has_safetensors(listed.files) or _top_level_files(listed, _WEIGHT_PATTERNS)
-        if gguf_names.models(list(listed.files)) and not has_checkpoint:
+        if gguf_names.list_models(list(listed.files)) and not has_checkpoint:
             return None
         vocabulary = _first_listed_files(listed, VOCABULARIES)
-        # All of `DESCRIPTIONS` are fetched, since `hub.locate` treats a snapshot as complete once it has its weights.
-        description_names = {*hub.DESCRIPTIONS, *_top_level_files(listed, CONFIGS), *vocabulary} & listed.files.keys()
+        # All of `METADATA_FILES` are fetched, since `hub.locate` treats a snapshot as complete once it has its weights.
+        description_names = {*hub.METADATA_FILES, *_top_level_files(listed, CONFIGS), *vocabulary} & listed.files.keys()
         if download.fetch(listed, sorted(description_names)).is_dir():
             versions.move_reference(listed, revision)
         return listed.snapshot

@@ -239,7 +239,7 @@ def _suggest_catalog_copy(name: str) -> str | None:
     The advice gives the full name, because the short name still means Ollama's model. If the catalog lacks the tag's
     size, or only Ollama knows that size, as for `latest`, the advice offers the whole family.
     """
-    namesake = family_names.find_namesake(name)
+    namesake = family_names.find_catalog_equivalent(name)
     family, _, tag = name.lower().rpartition("/")[2].partition(":")
     models = [namesake] if namesake else family_names.list_family(family)
     if not models:

@@ -43,7 +43,7 @@ class PartialModel:
         missing_mb = sum(count for _, _, count in missing_pieces) / 1e6
         if missing_mb >= 1:
             logger.info("downloading %s MB of %s, which drafting needs", f"{missing_mb:,.0f}", self.repository)
-        with hub.explained(self.repository):
+        with hub.explaining_errors(self.repository):
             for file, start, count in missing_pieces:
                 _download_range(self, file, start, count)
                 _done_marker(file, start, count).touch()
@@ -126,7 +126,7 @@ def _create_partial_model(
 
 def _download_range(model: PartialModel, file: Path, start: int, count: int) -> None:
     name = file.relative_to(model.folder).as_posix()
-    _, content = hub_api.part_of(model.repository, model.folder.name, name, start, count)
+    _, content = hub_api.fetch_range(model.repository, model.folder.name, name, start, count)
     with file.open("r+b") as out:
         out.seek(start)
         out.write(content)
@@ -139,7 +139,7 @@ def _done_marker(file: Path, start: int, count: int) -> Path:
     return file.with_name(f".{file.name}.{start}+{count}")
 
 
-def places_in(file: Path) -> dict[str, tuple[int, int]]:
+def tensor_byte_ranges(file: Path) -> dict[str, tuple[int, int]]:
     """Return the offset and length of each tensor. Raises ModelConfigError."""
     return (places_in_header(file, file.stat().st_size) or {}) if is_gguf(file) else safetensors_file.places(file)
 
@@ -147,7 +147,7 @@ def places_in(file: Path) -> dict[str, tuple[int, int]]:
 def _ranges_to_fetch(file: Path, is_wanted: Callable[[str], bool]) -> Iterator[tuple[int, int]]:
     """Yield the start and length of each byte range that must be requested for the wanted tensors."""
     spans: list[list[int]] = []  # [start, end] of each run of nearby tensors
-    for start, count in sorted(byte_range for name, byte_range in places_in(file).items() if is_wanted(name)):
+    for start, count in sorted(byte_range for name, byte_range in tensor_byte_ranges(file).items() if is_wanted(name)):
         if spans and start - spans[-1][1] <= GAP_BYTES:
             spans[-1][1] = start + count
         else:

@@ -85,7 +85,7 @@ class Downloader:
                 is_refused = hub_api.is_refused_url(error)
                 if not is_refused and not _is_transient(error):
                     raise
-                reason = str(hub_api.diagnosis(error))
+                reason = str(hub_api.classify_error(error))
             if self._received_up_to.get(file.name) != earlier_offset:
                 waited_s = 0.0
                 refusals = 0
@@ -112,7 +112,7 @@ class Downloader:
         try:
             metadata = get_hf_file_metadata(url, timeout=timeout_s, endpoint=job.endpoint)
         except Exception as error:
-            if hub_api.diagnosis(error).cause != "limit":
+            if hub_api.classify_error(error).cause != "limit":
                 raise
             # huggingface_hub's retries are used only for a rate limit, since they would flood the terminal in an
             # outage.
@@ -148,7 +148,7 @@ class Downloader:
         try:
             self._fetch_missing_bytes(partial, file, url, metadata)
         except OSError as error:
-            if hub_api.diagnosis(error).cause == "full":  # a disk that stays full would break other programs
+            if hub_api.classify_error(error).cause == "full":  # a disk that stays full would break other programs
                 partial.unlink(missing_ok=True)
             raise
         if cache_digests.matches_if_known(partial, file.digest, blob.name):

@@ -22,7 +22,7 @@ _RESERVED_WORDS = ("embedded", "mtp", "ngram", "suffix")
 _MAX_REMEMBERED_NAMES = 8192
 
 
-def name_to_type(model: catalog.CatalogModel) -> str:
+def shortest_name(model: catalog.CatalogModel) -> str:
     """Return the short name of a model in the catalog, or its full name if the short name means something else here."""
     name = shorten(model.name)
     return name if name and is_short(name) and list_meanings(name) == [model.name] else model.name

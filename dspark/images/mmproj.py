@@ -43,7 +43,7 @@ class Mmproj:
         if self.listed is not None:
             repository = self.listed.repository
             name = self.path.relative_to(self.listed.snapshot).as_posix()
-            with hub.explained(repository, self.path.stem):
+            with hub.explaining_errors(repository, self.path.stem):
                 hub.fetch_weights(self.listed, f"the image encoder {name} of {repository}", [name])
 
 
@@ -99,7 +99,7 @@ def find_on_hub(model: Path) -> Mmproj | None:
     repository = hub_cache.repository_of(snapshot) if snapshot else None
     if snapshot is None or repository is None:
         return None
-    with hub.explained(repository):
+    with hub.explaining_errors(repository):
         return _find_in_listing(hub_api.listing(repository, snapshot.name, patient=False), model)
 
 
@@ -137,7 +137,8 @@ def _rank_encoders(names: Iterable[str], model: str, other_models: Sequence[str]
 
 def _list_other_models(names: Sequence[str], model: str) -> list[str]:
     """Return the models that differ from `model` by more than their quantisation."""
-    return [name for name in gguf_names.models(names) if _name_without_variant(name) != _name_without_variant(model)]
+    gguf_models = gguf_names.list_models(names)
+    return [name for name in gguf_models if _name_without_variant(name) != _name_without_variant(model)]
 
 
 def _is_named_after(encoder: str, model: str) -> bool:

@@ -43,7 +43,7 @@ class ModelDescription(TargetSizes):
     """What a model needs and what it can do. By default, a capability is absent."""
 
     max_context: int
-    even_passes: bool
+    has_constant_pass_time: bool
     """Whether a pass's time is independent of the token ids. This is false for MoE models, and if unknown."""
     position_bytes: int
     """The bytes of KV cache for each position of each slot."""
@@ -168,7 +168,7 @@ class ModelDescription(TargetSizes):
             config.tied_embeddings,
             gemma=config.embedding_scale == config.hidden_size**0.5,
             max_context=config.max_context,
-            even_passes=config.experts is None,
+            has_constant_pass_time=config.experts is None,
             position_bytes=kv_bytes + config.index_bytes_per_token(number_bytes),
             slot_bytes=state_bytes + (padded_window + config.ring_spare_tokens) * ring_position_bytes,
             saved_state_bytes=state_bytes + (padded_window + PANEL) * ring_position_bytes,

@@ -8,9 +8,9 @@ Messages are found by the model's end tokens, so this also works for `/v1/comple
 
 from collections.abc import Collection
 
-OPENING = 4
+UNSTABLE_TAIL_TOKENS = 4
 """The number of a prompt's last tokens that the next turn may lack, since templates drop an opening `<think>`."""
-HEADER = 24
+MAX_GENERATION_PROMPT_TOKENS = 24
 """The most tokens after the last message that count as the generation prompt, such as `<|im_start|>assistant`."""
 
 
@@ -24,12 +24,13 @@ def message_ends(tokens: list[int], eos_ids: Collection[int]) -> list[int]:
     - The start of the first answer that begins with the same generation prompt as the coming answer. Templates keep
       reasoning only since the user's last question, so the next question changes the text from there on.
     - The end of the last message.
-    - A position near the end, if more than `HEADER` tokens follow the last message or the text is no chat.
+    - A position near the end, if more than `MAX_GENERATION_PROMPT_TOKENS` tokens follow the last message or the text
+      is no chat.
     """
     ends = [index + 1 for index, token in enumerate(tokens) if token in eos_ids]
     positions = set(ends) if len(ends) <= 3 else {ends[0], ends[-1]}
-    if ends and len(generation_prompt := tokens[ends[-1] :]) <= HEADER:
+    if ends and len(generation_prompt := tokens[ends[-1] :]) <= MAX_GENERATION_PROMPT_TOKENS:
         positions.add(next(end for end in ends if tokens[end : end + len(generation_prompt)] == generation_prompt))
     else:
-        positions.add(max(0, len(tokens) + 1 - OPENING))
+        positions.add(max(0, len(tokens) + 1 - UNSTABLE_TAIL_TOKENS))
     return sorted(positions)

@@ -97,7 +97,7 @@ class ForwardResult:
     """An array of shape [tokens whose logits were requested, vocab]."""
     taps: Taps
     """An array of shape [all tokens, tap layers * hidden]."""
-    best: list[int] | None = field(default=None, kw_only=True)
+    argmax_ids: list[int] | None = field(default=None, kw_only=True)
     """The argmax of each row of `logits`, if the pass has computed it anyway.
 
     Ties go to the lowest id, and a row without a finite maximum gives -1.
@@ -120,7 +120,7 @@ class DeviceLogits(ABC):
     """
 
     vocab: int
-    best: list[int]
+    argmax_ids: list[int]
     """The argmax of each row. Ties go to the lowest id, and a NaN counts as the maximum."""
     peaks: Logits
     """The logit at each row's argmax."""

@@ -257,7 +257,7 @@ def join(address: str, port: int, me: RankInfo) -> Membership:
     give_up_at_s = time.monotonic() + me.deadline_s
     while True:
         try:
-            return _apply(address, port, encryption, me, give_up_at_s)
+            return _try_join(address, port, encryption, me, give_up_at_s)
         except OSError as error:
             if time.monotonic() > give_up_at_s:
                 raise GroupBrokenError(
@@ -267,7 +267,7 @@ def join(address: str, port: int, me: RankInfo) -> Membership:
             time.sleep(_RETRY_S)
 
 
-def _apply(address: str, port: int, encryption: RankEncryption, me: RankInfo, give_up_at_s: float) -> Membership:
+def _try_join(address: str, port: int, encryption: RankEncryption, me: RankInfo, give_up_at_s: float) -> Membership:
     """Make one attempt to join: open both connections to rank 0, and wait for its answer on each."""
     nonce = secrets.token_bytes(16)
     connections = []

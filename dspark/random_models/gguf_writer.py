@@ -33,7 +33,7 @@ def new_gguf(
     """Open a GGUF to which the caller adds tensors and keys, and write it when the block ends.
 
     `sizes` holds the keys that begin with the architecture's name, without that prefix. If the caller declares tensors
-    with `announce`, only the header is written. `split` holds the writer's options for a model of several files.
+    with `declare_tensor`, only the header is written. `split` holds the writer's options for a model of several files.
     """
     with closing(gguf.GGUFWriter(path, architecture, **split)) as writer:  # type: ignore[arg-type]
         for key, value in (sizes or {}).items():
@@ -58,7 +58,7 @@ def stored_bytes(tensor_format: Format, shape: tuple[int, ...]) -> int:
     return int(math.prod(shape) // block_weights * block_bytes)
 
 
-def announce(writer: gguf.GGUFWriter, name: str, tensor_format: Format, shape: tuple[int, ...]) -> None:
+def declare_tensor(writer: gguf.GGUFWriter, name: str, tensor_format: Format, shape: tuple[int, ...]) -> None:
     """Declare a tensor that is too large to hold in memory. The caller appends its bytes to the file."""
     writer.add_tensor_info(name, shape, np.dtype(np.float32), stored_bytes(tensor_format, shape), tensor_format)
 

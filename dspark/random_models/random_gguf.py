@@ -34,7 +34,7 @@ from dspark.models.text.gguf_vocabulary import GgufTokenizer
 from dspark.process.children.signals import exit_on_signals
 from dspark.process.files import shared_files
 from dspark.random_models import tiny_hybrid
-from dspark.random_models.gguf_writer import announce, new_gguf, stored_bytes
+from dspark.random_models.gguf_writer import declare_tensor, new_gguf, stored_bytes
 from dspark.random_models.published_sizes import MODELS, NGRAM_TABLE, Metadata, PublishedModelSizes, ngram_heads
 from dspark.random_models.random_blocks import RandomBlocks
 
@@ -56,7 +56,7 @@ because servers treat them differently."""
 _REPORT_EVERY_BYTES = 1e9
 
 
-def named(name: str, layers: int | None, ngram_rows: int | None = None) -> PublishedModelSizes:
+def published_sizes_of(name: str, layers: int | None, ngram_rows: int | None = None) -> PublishedModelSizes:
     """Return the sizes of the model `name` in `MODELS`, cut to its first `layers` if given. Raises UserError.
 
     `ngram_rows` shrinks the n-gram table to about that many rows for each of its heads.
@@ -92,7 +92,7 @@ def _is_per_layer_list(key: str, value: object) -> bool:
     return key.startswith("attention.") and isinstance(value, list)
 
 
-def formats(model: PublishedModelSizes, mix: str) -> dict[str, Format]:
+def choose_tensor_formats(model: PublishedModelSizes, mix: str) -> dict[str, Format]:
     """Return the format that `llama-quantize` chooses for each tensor in `mix`, a key of `MIXES`. Raises UserError."""
     if mix not in MIXES:
         raise UserError(f"--mix {mix}: use {' or '.join(MIXES)}")
@@ -140,7 +140,7 @@ def write(
     A `hollow` model is a sparse file, with holes in place of the matrices. `vocabulary` has the first tokens. By
     default they are SmolLM2's, which give realistic token counts.
     """
-    tensor_formats = formats(model, mix)
+    tensor_formats = choose_tensor_formats(model, mix)
     shapes = model.shapes()
     tensor_bytes = {name: stored_bytes(tensor_formats[name], shape) for name, shape in shapes.items()}
     if file.suffix != ".gguf" or file.exists():
@@ -223,11 +223,11 @@ def padded_tokenizer(model: PublishedModelSizes, base: GgufTokenizer) -> GgufTok
 
 
 def _write_header(path: Path, model: PublishedModelSizes, mix: str, tokenizer: GgufTokenizer) -> None:
-    tensor_formats = formats(model, mix)
+    tensor_formats = choose_tensor_formats(model, mix)
     with new_gguf(path, model.architecture, model.metadata, tokenizer) as writer:
         writer.add_name("random weights")
         writer.add_file_type(MIXES[mix])
         writer.add_quantization_version(gguf.GGML_QUANT_VERSION)
         writer.add_add_bos_token(False)
         for name, shape in model.shapes().items():
-            announce(writer, name, tensor_formats[name], shape)
+            declare_tensor(writer, name, tensor_formats[name], shape)

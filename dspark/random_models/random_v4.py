@@ -86,7 +86,7 @@ def write(directory: Path, fields: Mapping[str, Any], log: Callable[[str], None]
 
     Raises UserError, and then leaves no file.
     """
-    expected_tensors = tensors.table(config.from_json(fields, STAGES))
+    expected_tensors = tensors.expected_tensors(config.from_json(fields, STAGES))
     prefixes = [tensors.EMBEDDING, tensors.HEAD, *(f"mtp.{stage}." for stage in range(STAGES))]
     needed_bytes = sum(size_in_file(name, entry) for name, entry in expected_tensors.items())
     random = np.random.default_rng(0)

@@ -33,7 +33,7 @@ TEMPLATE = (
     "{% if add_generation_prompt %}<|im_start|>assistant\n{% endif %}"
 )
 VOCAB = 256 + len(MERGES) + len(CONTROL) + len(USER_DEFINED)
-UNROUNDED = ("--cache-type-k", "f32", "--cache-type-v", "f32", "--flash-attn", "off")
+BATCH_INVARIANT_OPTIONS = ("--cache-type-k", "f32", "--cache-type-v", "f32", "--flash-attn", "off")
 """The llama.cpp options with which batching changes logits by only about 1e-6, too little to change the text."""
 Shapes = dict[str, tuple[int, ...]]
 

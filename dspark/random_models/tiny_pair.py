@@ -135,7 +135,7 @@ def write_packable_target(directory: Path) -> Path:
     return write_target(directory, scale=PACKABLE_SCALE, **PACKABLE_SIZES)
 
 
-def write_sibling(directory: Path, target: Path, seed: int = 1) -> Path:
+def write_noisy_copy(directory: Path, target: Path, seed: int = 1) -> Path:
     """Write a draft model that is often right, because it is the target with noise on every weight."""
     shutil.copytree(target, directory)
     weights = load_file(target / "model.safetensors")
@@ -145,9 +145,9 @@ def write_sibling(directory: Path, target: Path, seed: int = 1) -> Path:
     return directory
 
 
-def write_stranger(directory: Path, target: Path, seed: int = 1) -> Path:
+def write_noisy_copy_with_other_tokenizer(directory: Path, target: Path, seed: int = 1) -> Path:
     """Write a draft model with another tokenizer: its bytes have other ids, and some pairs of bytes are one token."""
-    write_sibling(directory, target, seed)
+    write_noisy_copy(directory, target, seed)
     weights = load_file(directory / "model.safetensors")
     letters = sorted(pre_tokenizers.ByteLevel.alphabet())
     embedding = weights["model.embed_tokens.weight"]
@@ -167,7 +167,7 @@ def write_stranger(directory: Path, target: Path, seed: int = 1) -> Path:
     return directory
 
 
-def write_target_with_head(directory: Path, *, experts: bool = False, **changes: Any) -> Path:
+def write_target_with_mtp_head(directory: Path, *, experts: bool = False, **changes: Any) -> Path:
     """Write a Qwen3.5 whose MTP head is often right, since the layers of both add little to a token's embedding."""
     weights = load_file(tiny_hybrid.write(directory, experts=experts, **changes) / "model.safetensors")
     for name in weights:

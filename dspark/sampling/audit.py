@@ -71,7 +71,7 @@ class AuditPlan:
         self._phase = (self._phase + _GOLDEN_STEP) % _PHASE_MODULUS
         return is_audited
 
-    def wants_of(self, rows: int) -> int:
+    def count_audited(self, rows: int) -> int:
         """Advance by ``rows`` rows that are known to pass, and return how many of them count as audited."""
         return rows if self._threshold == _PHASE_MODULUS else sum([self.wants_next() for _ in range(rows)])
 
@@ -102,7 +102,7 @@ def audit_rows(
     is_audited = [plan.wants_next() for _ in tokens]
     # The fast path repeats all draws in C. If it fails, the loop below finds the row.
     if type(rows) is PaddedRows and any(is_audited) and max(rows.entries) > 1 and len(rows) == len(tokens):
-        chain = (0, len(tokens), keys.inputs(Domain.PROPOSAL, anchor_position + 1))  # as in `all_sound`
+        chain = (0, len(tokens), keys.inputs(Domain.PROPOSAL, anchor_position + 1))  # as in `validate_and_audit_all`
         if kernels.chains_repeat(np.array(tokens, np.int32), rows.ids, rows.counts, [chain]):
             return AuditReport(sum(is_audited))
     for index, (row, token) in enumerate(zip(rows, tokens, strict=True)):
@@ -115,7 +115,7 @@ def audit_rows(
     return AuditReport(passed_count)
 
 
-def all_sound(
+def validate_and_audit_all(
     tokens: Int32s,
     entries: Int32s,
     ids: Int32s,

@@ -73,14 +73,14 @@ class VerificationBranch:
         draw_range = self.grid.coin
         if u64 * ticket_total >= self.weight * draw_range:
             return False  # the probability is at most w / N, so the continuation mass is not needed
-        residual_mass = self.weight * ticket_total - self._going_on
-        return u64 * (squared_total - self._going_on) < residual_mass * draw_range
+        residual_mass = self.weight * ticket_total - self._continuation_mass
+        return u64 * (squared_total - self._continuation_mass) < residual_mass * draw_range
 
     def correction(self, u64: int) -> int:
         """Draw the token after this prefix. Raises ResidualIdentityError if p or q has a wrong total."""
         if self._ticket_sum != self.grid.total or kernels.total(self.row.counts) != self.grid.mass:
             raise ResidualIdentityError(f"p holds {self._ticket_sum} tickets and q {self.row.counts.sum()} counts")
-        mass = self.weight * self.grid.total - self._going_on
+        mass = self.weight * self.grid.total - self._continuation_mass
         if mass <= 0:
             raise TicketError("nothing to pick from: every draft after this prefix is kept")
         return self._token_at(u64 * mass // self.grid.coin)
@@ -117,7 +117,7 @@ class VerificationBranch:
         return [scale * count * self._extended_weight(ticket, count) for ticket, count in pairs]
 
     @cached_property
-    def _going_on(self) -> int:
+    def _continuation_mass(self) -> int:
         """The continuation mass A of the module's docstring."""
         if self._native_shares is not None:
             low, high = self._native_shares[-1].tolist()

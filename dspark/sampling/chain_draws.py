@@ -15,15 +15,15 @@ from dspark.sampling.dyadic import Int32s, PaddedRows
 
 
 class ChainDraws:
-    """Samples chains of up to `deepest` drafts. `draft_ids` has each logit's id in the target. Not thread-safe."""
+    """Samples chains of up to `max_depth` drafts. `draft_ids` has each logit's id in the target. Not thread-safe."""
 
-    def __init__(self, draft_ids: Int32s, deepest: int) -> None:
+    def __init__(self, draft_ids: Int32s, max_depth: int) -> None:
         draft_vocab = len(draft_ids)
-        self._max_depth = deepest
+        self._max_depth = max_depth
         self._max_support = widest_sparse_row(draft_vocab)
         self._ids = np.array(draft_ids, np.int32)
         self._scratch = np.empty((3, draft_vocab), np.uint64)
-        self._outputs = [(ctypes.c_int64 * (deepest + 1))() for _ in range(3)]  # tokens, row lengths, confidences
+        self._outputs = [(ctypes.c_int64 * (max_depth + 1))() for _ in range(3)]  # tokens, row lengths, confidences
         addresses = address_of(self._ids), address_of(self._scratch), *map(ctypes.addressof, self._outputs)
         self._sampler_struct = pack("5Pq", *addresses, draft_vocab)
 

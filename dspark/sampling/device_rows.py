@@ -8,7 +8,7 @@ Invariants:
   ``dyadic.draw``. To that end, each FP64 operation is a separate torch operator, so that none is fused, and weights are
   added in numpy's order.
 - Nothing is read on the host and no shape depends on data, so a CUDA graph can capture it.
-- Invalid logits, such as NaN, give valid places and meaningless counts. The caller checks with ``define_rows``.
+- Invalid logits, such as NaN, give valid places and meaningless counts. The caller checks with ``are_valid_rows``.
 """
 
 import torch
@@ -23,12 +23,12 @@ _LANES = 8
 """The order of numpy's sum, which halves an array down to `_LEAF` values and adds those in `_LANES` partial sums."""
 
 
-def define_rows(logits: Tensor) -> Tensor:
+def are_valid_rows(logits: Tensor) -> Tensor:
     """Return whether each row of float32[rows, n] defines a distribution: it has a finite maximum and no NaN."""
     return logits.amax(1).isfinite()
 
 
-def best_places(logits: Tensor, count: int) -> Tensor:
+def top_k_places(logits: Tensor, count: int) -> Tensor:
     """Return the places [rows, count] of each row's largest logits, the largest first, ties to the lowest place."""
     bits = (logits + 0.0).view(torch.int32)  # the sum turns -0.0 into the 0.0 that it equals
     # Flip the magnitude bits of negative floats, so that the integers sort as the floats do.
@@ -38,7 +38,7 @@ def best_places(logits: Tensor, count: int) -> Tensor:
     return keys.topk(count).indices
 
 
-def rows(logits: Tensor, temperatures: Tensor, entries: Tensor, width: int) -> tuple[Tensor, Tensor]:
+def top_k_rows(logits: Tensor, temperatures: Tensor, entries: Tensor, width: int) -> tuple[Tensor, Tensor]:
     """Compute each row's top-k draft distribution, as places and counts, both int64[rows, width].
 
     A row's places ascend, and zero counts pad it.
@@ -49,7 +49,7 @@ def rows(logits: Tensor, temperatures: Tensor, entries: Tensor, width: int) -> t
         entries: int64[rows], each row's k, which is at most ``width`` <= n.
     """
     length = logits.shape[1]
-    places = best_places(logits, width)
+    places = top_k_places(logits, width)
     values = logits.gather(1, places)
     is_kept = (torch.arange(width, device=logits.device) < entries[:, None]) & (values > -torch.inf)
     shifted = (values.double() - values[:, :1].double()) / temperatures[:, None]

@@ -53,12 +53,12 @@ from dspark.sampling.row import (
 __all__ = [
     "MASS",
     "SEMANTIC_ID",
-    "CertainRows",
     "Float32s",
     "Float64s",
     "Int32s",
     "Int64s",
     "Mask",
+    "OneHotRows",
     "PaddedRows",
     "ProposalRow",
     "RowError",
@@ -176,7 +176,7 @@ def greedy_row(token: int) -> ProposalRow:
 
 
 @dataclass(frozen=True, slots=True)
-class CertainRows(Sequence[ProposalRow]):
+class OneHotRows(Sequence[ProposalRow]):
     """The ``greedy_row`` of each token. Rows are built lazily, because only rejection sampling reads them."""
 
     tokens: Sequence[int]
@@ -187,9 +187,9 @@ class CertainRows(Sequence[ProposalRow]):
     @overload
     def __getitem__(self, index: int) -> ProposalRow: ...
     @overload
-    def __getitem__(self, index: slice) -> CertainRows: ...
-    def __getitem__(self, index: int | slice) -> ProposalRow | CertainRows:
-        return CertainRows(self.tokens[index]) if isinstance(index, slice) else greedy_row(self.tokens[index])
+    def __getitem__(self, index: slice) -> OneHotRows: ...
+    def __getitem__(self, index: int | slice) -> ProposalRow | OneHotRows:
+        return OneHotRows(self.tokens[index]) if isinstance(index, slice) else greedy_row(self.tokens[index])
 
     def on_wire(self) -> tuple[list[int], bytes, bytes]:
         """Return the row lengths, the packed ids and the packed q that a reply has if each row is only its token."""

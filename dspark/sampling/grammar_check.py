@@ -8,7 +8,7 @@ from collections.abc import Iterable, Sequence
 from llguidance import LLTokenizer, TokenizerWrapper
 
 from dspark.sampling.grammar import GrammarSpec
-from dspark.sampling.grammar_trial import GuidanceVocabulary, new_matcher, translated
+from dspark.sampling.grammar_trial import GuidanceVocabulary, new_matcher, translate_grammar
 
 FIRST_SPECIAL_ID = 256
 """The vocabulary has one token for each byte, and then the special tokens."""
@@ -23,7 +23,7 @@ def accepts(spec: GrammarSpec, special_count: int, texts: Iterable[Sequence[int]
     pieces = [bytes([byte]) for byte in range(FIRST_SPECIAL_ID)] + [b""] * (special_count + 1)
     tokenizer = LLTokenizer(TokenizerWrapper(GuidanceVocabulary(pieces, eos=len(pieces) - 1)))
     try:
-        definition, _ = translated("lark", spec.source, spec.schemas)
+        definition, _ = translate_grammar("lark", spec.source, spec.schemas)
     except ValueError:
         return False
     initial_matcher = new_matcher(tokenizer, definition, has_schemas=True)

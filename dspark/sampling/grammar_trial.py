@@ -89,7 +89,7 @@ def new_matcher(tokenizer: LLTokenizer, definition: str, has_schemas: bool) -> L
     return LLMatcher(tokenizer, definition, log_level=0, limits=_WIDE_LIMITS if has_schemas else _LIMITS)
 
 
-def translated(kind: GrammarFormat, source: str, schemas: Sequence[Schema]) -> tuple[str, SchemaGaps]:
+def translate_grammar(kind: GrammarFormat, source: str, schemas: Sequence[Schema]) -> tuple[str, SchemaGaps]:
     """Translate a grammar and its schemas into the definition for `new_matcher`. Raises ValueError.
 
     The second result lists the schemas' keywords that the definition does not enforce.
@@ -107,14 +107,14 @@ class GrammarTrial:
         self._connection: ChildConnection | None = None
         """The connection to the child that has been sent the vocabulary."""
 
-    def translated(
+    def translate_grammar(
         self,
         kind: GrammarFormat,
         source: str,
         schemas: Sequence[Schema],
         while_waiting: Callable[[], None] = lambda: None,
     ) -> tuple[str, SchemaGaps]:
-        """Run the function `translated` in the child. Raises ValueError, also if the source cannot be compiled.
+        """Run the function `translate_grammar` in the child. Raises ValueError, also if the source cannot be compiled.
 
         Raises ChildError if the child fails for another reason. An error of `while_waiting` cancels the child's work.
         """
@@ -185,7 +185,7 @@ class _Compiler:
         system.limit_memory_growth(memory_bytes)
         system.limit_cpu_time(cpu_s)
         try:
-            definition, gaps = translated(kind, source, [Schema.from_fields(fields) for fields in schemas])
+            definition, gaps = translate_grammar(kind, source, [Schema.from_fields(fields) for fields in schemas])
             _try_generating(partial(new_matcher, self._tokenizer, definition, bool(schemas)))
         except OverflowError as error:
             raise ValueError(str(error)) from None

@@ -108,7 +108,7 @@ class GrammarCompiler:
             trial = self._idle_trials.pop() if self._idle_trials else GrammarTrial(self._vocabulary)
         try:
             kind, source, schemas = source_of(spec)
-            text, gaps = trial.translated(kind, source, schemas, while_waiting)
+            text, gaps = trial.translate_grammar(kind, source, schemas, while_waiting)
         except RecursionError:
             raise GrammarError("it is nested too deeply") from None
         except ValueError as error:

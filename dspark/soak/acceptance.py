@@ -42,7 +42,7 @@ def thirds(totals: Sequence[DraftTotals]) -> tuple[tuple[DraftTotals, DraftTotal
     return (totals[0], totals[third]), (totals[-1 - third], totals[-1])
 
 
-def fading(totals: Sequence[DraftTotals], remedy: str) -> list[str]:
+def find_acceptance_drop(totals: Sequence[DraftTotals], remedy: str) -> list[str]:
     """Return a list with a message if the acceptance rate has fallen. `remedy` is the advice for too few proposals."""
     periods = thirds(totals)
     proposal_counts = [end.proposals - start.proposals for start, end in periods]

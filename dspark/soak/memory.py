@@ -3,14 +3,14 @@
 A restarted process counts as a new process. Its warm-up is ignored, because its caches are paged in only as requests
 use them. The warm-up lasts `WARM_UP_S`, or a third of the process's life if that is longer. Growth is the least-squares
 slope of the later samples, times their duration. It must stay below `BOUND_MIB`, or `BOUND_SHARE` of the process's size
-if that is more. A process with less than `SHORTEST_S` after its warm-up is shown, but not checked.
+if that is more. A process with less than `MIN_MEASURED_S` after its warm-up is shown, but not checked.
 """
 
 import statistics
 from dataclasses import dataclass, field
 
 WARM_UP_S = 45.0
-SHORTEST_S = 45.0
+MIN_MEASURED_S = 45.0
 BOUND_MIB = 24.0
 BOUND_SHARE = 0.05
 
@@ -56,7 +56,7 @@ def _fit_trend(name: str, pid: int, samples: list[tuple[float, int]]) -> MemoryR
     warm_up_s = max(WARM_UP_S, (end_s - start_s) / 3)
     warm_samples = [(at_s, kib / 1024) for at_s, kib in samples if at_s - start_s >= warm_up_s]
     slope = growth = None
-    if warm_samples and end_s - warm_samples[0][0] >= SHORTEST_S:
+    if warm_samples and end_s - warm_samples[0][0] >= MIN_MEASURED_S:
         mib_per_s = statistics.linear_regression(*zip(*warm_samples, strict=True)).slope
         slope = mib_per_s * 60
         growth = mib_per_s * (end_s - warm_samples[0][0])

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from itertools import pairwise
 from typing import Any
 
-from dspark.soak.acceptance import DraftTotals, acceptance, fading
+from dspark.soak.acceptance import DraftTotals, acceptance, find_acceptance_drop
 from dspark.soak.memory import MemoryTable
 
 MAX_PLOT_POINTS = 24
@@ -44,7 +44,7 @@ def evaluate(samples: Sequence[SoakSample], failures: Mapping[str, int]) -> dict
     problems = [f"{count} times: {error}" for error, count in failures.items()]
     problems += [f"alarm {name} was raised" for name in alarms if name not in HARMLESS_ALARMS]
     problems += _memory_problems(samples)
-    problems += fading([sample.drafts for sample in samples], "run longer, or serve with --fixed-depth")
+    problems += find_acceptance_drop([sample.drafts for sample in samples], "run longer, or serve with --fixed-depth")
     plotted_indexes = sorted({step * (len(samples) - 1) // MAX_PLOT_POINTS for step in range(MAX_PLOT_POINTS + 1)})
     plotted_samples = [samples[index] for index in plotted_indexes]
     lines = {"acceptance": [acceptance(start.drafts, end.drafts) for start, end in pairwise(plotted_samples)]}

@@ -36,7 +36,7 @@ from dspark.models.config import ModelConfigError
 from dspark.models.description import ModelDescription
 from dspark.models.engines.engine import LLAMA, ModelEngine, ModelEngineOptions
 from dspark.models.segments import FINAL_NORM
-from dspark.startup.siblings import SiblingDraftModel, sibling_of, small_models
+from dspark.startup.siblings import SiblingDraftModel, list_draft_models, sibling_of
 from dspark.startup.speculative import (
     SHIPPED,
     SUFFIX,
@@ -147,7 +147,7 @@ def choose(
 def describe_published_drafter(target_name: str) -> str | None:
     """Return the line on a drafter that the catalog knows for this model in another repository, or None."""
     name = Path(target_name).name
-    entry = family_names.find_namesake(gguf_names.short_name(name) if name.endswith(".gguf") else name)
+    entry = family_names.find_catalog_equivalent(gguf_names.short_name(name) if name.endswith(".gguf") else name)
     if entry is None or entry.drafter is None:
         return None
     drafter = entry.drafter
@@ -228,7 +228,7 @@ def _find_default_drafter(
     if not without_workers and not chosen_separately:
         graph = _find_gguf_drafter(target_name, target, reporter.say, revision, target_engine, terms)
         if graph is not None:
-            reporter.announce(f"the {graph.words}")
+            reporter.announce(f"the {graph.description}")
             return graph.location.as_posix(), graph
 
     # 4. A DSpark drafter that ships with dspark.
@@ -257,7 +257,7 @@ def _read_requested_mtp_head(target_name: str, target: TargetOutline, say: Calla
     """Read the MTP head that the user has asked for. A missing or unusable head is an error here."""
     if finding.may_bundle(mtp.METHOD, target):
         graph = on_llama_cpp.read_bundled(mtp.METHOD, target_name, target)
-        say(f"{_DRAFTS_COME_FROM} the {graph.words}")
+        say(f"{_DRAFTS_COME_FROM} the {graph.description}")
         return graph
     head = mtp.inside(target_name, target)
     say(f"{_DRAFTS_COME_FROM} the MTP head in the target's {head.place}")
@@ -358,7 +358,7 @@ def describe_unused_companion(method: str, reason: str) -> str:
 def _check_guests_can_run(spec: GraphSpec, target: TargetOutline) -> None:
     """Raise ModelConfigError if a guest without llama.cpp could run the next choice, but not this companion."""
     needs_llama_cpp = spec.packed is None and not spec.graph.is_head
-    if needs_llama_cpp and (model_fingerprint(target) in SHIPPED or small_models(target)):
+    if needs_llama_cpp and (model_fingerprint(target) in SHIPPED or list_draft_models(target)):
         remedy = f"insist with --drafter {spec.location.as_posix()}"
         raise ModelConfigError(f"a paired machine would need llama.cpp for it: {remedy}")
 
@@ -378,7 +378,7 @@ def _place_drafter(spec: GraphSpec, target_engine: ModelEngine | None, terms: Co
 
 def _list_draft_models(target: TargetOutline, option: str, *, only_sibling: bool) -> list[SiblingDraftModel]:
     """Return the draft models to try, the best first. Raise NoDrafterError if there is none."""
-    worthwhile_models = small_models(target)
+    worthwhile_models = list_draft_models(target)
     candidates = [model for model in worthwhile_models if not only_sibling or model == sibling_of(target)]
     if not candidates:
         reason = "a draft model needs a --worker" if worthwhile_models else _TARGET_TOO_SMALL
@@ -409,7 +409,7 @@ def _find_downloadable_name(model: SiblingDraftModel, retry_hub: bool) -> str:
     for name in model.names:
         if Path(name).exists() or not hub.NAME.fullmatch(name):
             return name
-        failure = hub.download_obstacle(name, ask_again=retry_hub)
+        failure = hub.find_download_failure(name, ask_again=retry_hub)
         if failure is None:
             return name
         reasons.append(f"{name} cannot be downloaded ({failure})")

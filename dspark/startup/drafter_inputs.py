@@ -70,7 +70,7 @@ def describe_inputs(
     elif isinstance(spec, CheckpointSpec) and is_gemma(target):
         stored = StoredDrafter(spec.location)
         if EMBED in stored.borrowed(target):
-            yield _describe_embedding(stored.config_beside(target).embedding_scale)
+            yield _describe_embedding(stored.config_for_target(target).embedding_scale)
             if stored.config.scales_like_target:
                 yield "if it was trained unscaled, as with SpecForge, set input_embedding_scale 1 in its config.json"
 
@@ -114,7 +114,7 @@ def _describe_embedding(scale: float) -> str:
 
 def _is_dflash(spec: DrafterSpec) -> bool:
     if isinstance(spec, GraphSpec):
-        return spec.graph.form is LlamaDrafterType.DFLASH
+        return spec.graph.drafter_type is LlamaDrafterType.DFLASH
     return isinstance(spec, CheckpointSpec) and not spec.network.markov_rank  # only DSpark has a Markov head
 
 

@@ -92,7 +92,7 @@ class ModelPair:
         spec = self.drafter.config if self.drafter else None
         if self.is_named or not isinstance(spec, GraphSpec):
             return None
-        return _COMPANION_METHODS.get(spec.graph.form)
+        return _COMPANION_METHODS.get(spec.graph.drafter_type)
 
     def with_prompt_lookup(self, reason: str, say: Callable[[str], None]) -> ModelPair:
         """Return the pair with prompt lookup in place of its drafter, and tell the user why."""

@@ -131,7 +131,7 @@ MIN_LAYER_PARAMETERS = 1.2e9
 """The parameters that a target's layers need for the universal draft model to speed it up: a model of about 1.7B."""
 
 
-def small_models(target: TargetOutline) -> list[SiblingDraftModel]:
+def list_draft_models(target: TargetOutline) -> list[SiblingDraftModel]:
     """Return the draft models that would speed up a target, the best first."""
     sibling = sibling_of(target)
     models = [] if sibling is None else [sibling]

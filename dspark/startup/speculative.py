@@ -171,7 +171,7 @@ class ResolvedDrafter:
         return self.config.location
 
     @property
-    def in_passes(self) -> bool:
+    def is_autoregressive(self) -> bool:
         """Whether each draft token takes its own forward pass, as with a draft model, instead of one pass for all."""
         return drafts_in_passes(self.config)
 

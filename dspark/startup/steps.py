@@ -54,7 +54,7 @@ _UNCACHED_CHAT_WARNING = "a long chat will be recomputed after a side request, s
 
 def describe(located: LocatedTarget, options: ModelEngineOptions) -> DescribedTarget:
     """Choose the first engine that accepts the target's files. Raises ModelConfigError if none does."""
-    with located.files.named():  # errors then show the repository's name instead of a temporary folder
+    with located.files.naming_repository_in_errors():  # instead of a temporary folder
         engine = register.choose(located.source, options)
         outline = SourceOutline(located.source, engine.description, awaited=located.files)
         if outline.gguf is not None and companion.is_companion(outline.gguf):
@@ -74,7 +74,7 @@ def choose(
     terms: CompanionTerms = ANY_COMPANION,
 ) -> ModelPair:
     """Choose the target's drafter. `find_pair` explains the arguments."""
-    with target.located.files.named():
+    with target.located.files.naming_repository_in_errors():
         pair = find_pair(target, requested, say, worker_origin=worker_origin, local_workers=local_workers, terms=terms)
     engine = pair.engine
     # llama.cpp keeps a snapshot of a recurrent state for each draft token, so knowing the number of drafts saves VRAM.
@@ -308,7 +308,9 @@ def _drafter_cost(
             max_tap_tokens = (max_tap_tokens + finished_tokens) // 2
 
     # The DSpark drafters that ship with dspark are tiny.
-    is_worth_dropping = pair.companion_method is not None or pair.in_process is not None or pair.drafter.in_passes
+    is_worth_dropping = (
+        pair.companion_method is not None or pair.in_process is not None or pair.drafter.is_autoregressive
+    )
     return DrafterCost(
         workers=workers * device_count,
         tap_bytes_per_token=tap_bytes_per_token,

@@ -17,7 +17,7 @@ from dspark.models.files.gguf_container import GgufContainer
 from dspark.models.files.weight_files import is_gguf
 
 AUTO: Final = "auto"
-NOTHING: Final = "vllm"
+NO_MODEL_DEFAULTS: Final = "vllm"
 FILE: Final = "generation_config.json"
 
 EMBEDDED_SAMPLING: Final[Mapping[str, Any]] = {"temperature": 0.2, "top_p": 0.9, "max_new_tokens": 256}
@@ -49,7 +49,7 @@ def generation_config(choice: str, target: str, gguf: GgufContainer | None = Non
     They are empty if the target has none. `gguf` is the target's file if that is open already, which saves reading its
     large header again. Raises UserError for a folder without the file, and for a file that is not JSON.
     """
-    if choice == NOTHING:
+    if choice == NO_MODEL_DEFAULTS:
         return {}
     if choice == AUTO and target == "embedded":
         return EMBEDDED_SAMPLING

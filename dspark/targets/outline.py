@@ -180,9 +180,9 @@ class DirectoryOutline:
                 continue
             parts = quantized_tensors.tensors_of(stored_name, files_by_tensor)
             if self.files.parts:
-                self.files.holding(parts)
+                self.files.fetch_tensors(parts)
             files = {part: self.files.path(files_by_tensor[part]) for part in parts}
-            contents = {file: safetensors_file.raw(file) for file in set(files.values())}
+            contents = {file: safetensors_file.map_raw_tensors(file) for file in set(files.values())}
             for part, file in files.items():
                 if part not in contents[file]:
                     raise ModelConfigError(f"{file} lacks the tensor {part}: download it again")
@@ -205,7 +205,7 @@ class DirectoryOutline:
         record = identity_record(self.files, self.digest_whole_files, has_drafter=bool(drafter_files))
         tensors: dict[str, RawTensor] = {}
         for path in self.files.fetch(drafter_files):
-            file_tensors = safetensors_file.raw(path)
+            file_tensors = safetensors_file.map_raw_tensors(path)
             tensors |= {name: raw for name, raw in file_tensors.items() if name.startswith(DRAFTER_PREFIX)}
         for name, _, located in self._fetch_tensors(_NAME_PATTERNS.keys() - ({_HEAD} if is_tied(self) else set())):
             quantized_tensors.read_all(located)  # refuses here what a worker could not read
@@ -309,7 +309,7 @@ def open_outline(
     if files is None:
         located = locate(where, digest_whole_files)
         if not located.files.is_whole:
-            with located.files.named():
+            with located.files.naming_repository_in_errors():
                 read_tokenizer(located.source)
         source = located.download()
         assert isinstance(source, GgufSource)

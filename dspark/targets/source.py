@@ -136,7 +136,7 @@ class DirectorySource:
         located_tensors = {}
         is_wrapped = self._is_wrapped
         for file in weight_files(folder):
-            for name, tensor in safetensors_file.raw(file).items():
+            for name, tensor in safetensors_file.map_raw_tensors(file).items():
                 text_name = tensor_names.unwrapped(name) or (None if is_wrapped else name)
                 if text_name and not text_name.startswith((DRAFTER_PREFIX, f"model.{DRAFTER_PREFIX}", TOWER_PREFIX)):
                     located_tensors[text_name] = file, tensor
@@ -269,7 +269,7 @@ def locate(where: str, digest_whole_files: bool = False) -> LocatedTarget:
     return LocatedTarget(where, files, digest_whole_files)
 
 
-def servable(source: TargetSource) -> None:
+def check_servable(source: TargetSource) -> None:
     """Raise ModelConfigError unless some engine computes the model, and some engine reads its tokenizer."""
     register.choose(source, ModelEngineOptions())
     register.read_tokenizer(source)
@@ -279,6 +279,6 @@ def open_target(where: str, digest_whole_files: bool = False) -> TargetSource:
     """Locate and download a model in one call, for callers that need not plan memory before the download."""
     located = locate(where, digest_whole_files)
     if not located.files.is_whole:
-        with located.files.named():
-            servable(located.source)
+        with located.files.naming_repository_in_errors():
+            check_servable(located.source)
     return located.download()

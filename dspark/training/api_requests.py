@@ -102,15 +102,15 @@ class ApiRequest:
         """Read the request as a server for text does. Raises ApiError."""
         body = self.body()
         if self.path == RESPONSES:
-            response = validate_fields(ResponseRequest, refusals.without_refusals(body, refusals.RESPONSE))
-            response.check_together()
+            response = validate_fields(ResponseRequest, refusals.check_unsupported_fields(body, refusals.RESPONSE))
+            response.check_combinations()
             return response, response.as_conversation()
         if self.path == MESSAGES:
-            message = validate_fields(MessageRequest, refusals.without_refusals(body, refusals.MESSAGES))
-            message.check_together()
+            message = validate_fields(MessageRequest, refusals.check_unsupported_fields(body, refusals.MESSAGES))
+            message.check_combinations()
             return message, message.as_conversation(parses_reasoning=True)
-        chat = validate_fields(ChatRequest, refusals.without_refusals(body, refusals.CHAT))
-        chat.check_together()
+        chat = validate_fields(ChatRequest, refusals.check_unsupported_fields(body, refusals.CHAT))
+        chat.check_combinations()
         return chat, chat_conversation(chat, chat.messages)
 
 

@@ -96,7 +96,7 @@ class CorpusSettings:
         if self.window_tokens is None:
             return range(0)
         window = SlidingDraftWindow.with_opening(self.window_tokens)
-        first = window.first(prompt_tokens - 1)
+        first = window.first_kept_position(prompt_tokens - 1)
         return range(window.opening, first) if first else range(0)
 
 

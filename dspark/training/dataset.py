@@ -124,7 +124,7 @@ class Corpus:
         """Return each token's summed probability in the training answers, which is far less noisy than its count."""
         counts = torch.zeros(vocab_size)
         for sequence in self.training:
-            ids, probabilities = sequence.best()
+            ids, probabilities = sequence.top_tokens()
             counts.index_add_(0, ids.flatten(), probabilities.flatten().float())
         return counts
 
@@ -143,7 +143,7 @@ def _choose_window(sequence: ShardSequence, generator: torch.Generator) -> tuple
     window = sequence.window
     if window is None or sequence.positions <= window.size:
         return anchors, 0
-    dropped = window.start(anchors[int(torch.randint(len(anchors), (), generator=generator))])
+    dropped = window.count_dropped(anchors[int(torch.randint(len(anchors), (), generator=generator))])
     first_anchor = dropped + window.kept + 1 if dropped else 0
     return range(max(anchors.start, first_anchor), min(anchors.stop, dropped + window.size + 1)), dropped
 
@@ -194,7 +194,7 @@ def make_batch(
         taps.append(_window_taps(sequence, candidates, dropped, device))
         anchor_tokens = sequence.tokens[anchor_positions][:, None]
         tokens.append(torch.cat([anchor_tokens, sequence.tokens[draft_positions + 1]], dim=1).long())
-        top_tokens = sequence.best()
+        top_tokens = sequence.top_tokens()
         ids.append(top_tokens.ids[draft_positions - first_anchor].long())
         probabilities.append(top_tokens.probabilities[draft_positions - first_anchor].float())
     return TrainingBatch(

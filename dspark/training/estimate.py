@@ -162,32 +162,32 @@ class RemainingTrainingWork:
             return self.rows
         return max(1, min(self.rows, int(KV_CACHE_SHARE * (free_bytes - weight_bytes) / row_bytes)))
 
-    def gpu_memory(self, *, surely: bool = False) -> int:
-        """Return the peak VRAM in bytes for the longest conversations, or with `surely` a lower bound on it."""
+    def gpu_memory(self, *, lower_bound: bool = False) -> int:
+        """Return the peak VRAM in bytes for the longest conversations, or with `lower_bound` a lower bound on it."""
         drafter = self.drafter
-        writing_bytes = self.gpu_writing_memory(surely=surely)
+        writing_bytes = self.gpu_writing_memory(lower_bound=lower_bound)
         frozen_parameters = (drafter.vocab_size + drafter.draft_vocab_size) * drafter.hidden_size
         # A trained weight has a gradient, two moments and an average. All are FP32.
         training_bytes = 4 * (5 * self._trained_parameters() + frozen_parameters)
-        if not surely:
+        if not lower_bound:
             training_bytes += self._step_bytes()
         fitting_bytes = 0
         if self.old_target is not None:
             sum_bytes = 4 * drafter.tap_width * (drafter.tap_width + 2 * drafter.hidden_size + 2 * self.length)
             fitting_bytes = _loaded_bytes(self.old_target, self.length)
-            if not surely:
+            if not lower_bound:
                 fitting_bytes += sum_bytes + self._prefill_activation_bytes(self.old_target, self.length)
         if self.target_stays_loaded:
             return writing_bytes + max(training_bytes, fitting_bytes)
         return max(writing_bytes, training_bytes, fitting_bytes)
 
-    def gpu_writing_memory(self, *, surely: bool = False) -> int:
-        """Return the writing phase's peak VRAM in bytes, or with `surely` only its weights and caches."""
+    def gpu_writing_memory(self, *, lower_bound: bool = False) -> int:
+        """Return the writing phase's peak VRAM in bytes, or with `lower_bound` only its weights and caches."""
         if not self.tokens:
             return 0
         prefill_bytes = self._prefill_activation_bytes(self.target, min(self.length, PREFILL_CHUNK_TOKENS))
-        activation_bytes = 0 if surely else max(prefill_bytes, 18 * self.rows * self.target.vocab_size)
-        rope_bytes = 0 if surely else 8 * self.target.head_dim * self.length  # RoPE's sines and cosines
+        activation_bytes = 0 if lower_bound else max(prefill_bytes, 18 * self.rows * self.target.vocab_size)
+        rope_bytes = 0 if lower_bound else 8 * self.target.head_dim * self.length  # RoPE's sines and cosines
         state_bytes = self.rows * _state_bytes(self.target)
         return _loaded_bytes(self.target, self.rows * self.length) + state_bytes + activation_bytes + rope_bytes
 

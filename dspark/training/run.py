@@ -456,7 +456,7 @@ def _say_gpu_estimate(work: RemainingTrainingWork, device: str, say: Callable[[s
     """
     free_bytes = free_memory(device)
     total_bytes = free_memory(device, total=True)
-    if (min_bytes := work.gpu_memory(surely=True)) > total_bytes:
+    if (min_bytes := work.gpu_memory(lower_bound=True)) > total_bytes:
         raise UserError(
             f"--device {device} has {total_bytes / 1e9:.1f} GB, and the run needs over {min_bytes / 1e9:.1f}: {REMEDY}"
         )

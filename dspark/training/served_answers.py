@@ -20,7 +20,7 @@ from dspark.training.scripts import whole_sentences
 from dspark_spark.chat.format_detection import detect_chat_format
 from dspark_spark.chat.output_parser import OutputParser, OutputSpec
 from dspark_spark.engine.api import GenerateRequest
-from dspark_spark.engine.sequence import after_replacement, first_edits
+from dspark_spark.engine.sequence import after_replacement, make_initial_edits
 from dspark_spark.engine.text import TextStream
 from dspark_spark.http.chat_jobs import ChatJobs
 from dspark_spark.monitoring.finish_reasons import FINISH_LENGTH
@@ -53,7 +53,7 @@ class ServedAnswer:
         self._is_limit_below_request = max_tokens < request.params.max_tokens
         params = replace(request.params, max_tokens=min(max_tokens, request.params.max_tokens))
         self._text = TextStream(tokenizer, params, tokenizer.eos_ids)
-        self._edits = first_edits(request, tokenizer.eos_ids, vocab)
+        self._edits = make_initial_edits(request, tokenizer.eos_ids, vocab)
         self._forcer = params.token_forcer
         self._output_spec = output_spec
         self._pieces: list[str] = []

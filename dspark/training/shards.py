@@ -58,9 +58,9 @@ class AnsweredConversation:
 class ShardSequence:
     """A stored conversation, with n input positions and n + 1 `tokens`, of which the last is only a label.
 
-    `taps(device, rows)` reads the fp32 taps of the positions outside `gap`, and both arguments are optional. `best()`
-    reads the likeliest tokens at each position of the answer. `held_out` is None in old shards. `window` is the part of
-    the text that the drafter reads, or None for all of it.
+    `taps(device, rows)` reads the fp32 taps of the positions outside `gap`, and both arguments are optional.
+    `top_tokens()` reads the likeliest tokens at each position of the answer. `held_out` is None in old shards. `window`
+    is the part of the text that the drafter reads, or None for all of it.
     """
 
     tokens: Tensor
@@ -68,7 +68,7 @@ class ShardSequence:
     temperature: float
     held_out: bool | None
     taps: Callable[..., Tensor]
-    best: Callable[[], TargetTopTokens]
+    top_tokens: Callable[[], TargetTopTokens]
     gap: range = range(0)
     window: SlidingDraftWindow | None = None
 
@@ -194,7 +194,7 @@ def read_shard(
             temperature=temperature / 1000,
             held_out=bool(held_out[0]) if held_out else None,
             taps=partial(taps, slice(tap_offset, tap_offset + position_count - len(gap))),
-            best=best,
+            top_tokens=best,
             gap=gap,
             window=window,
         )

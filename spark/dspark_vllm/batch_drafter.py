@@ -25,7 +25,7 @@ from dspark_spark.drafting.leases import DraftLease, WorkerStatus
 from dspark_spark.drafting.reply_reader import RoundProposals
 from dspark_spark.monitoring.metrics import RoundRecord, ServerMetrics
 from dspark_spark.monitoring.tally import LinkReporter, StepTally
-from dspark_vllm.confidences import handed_over
+from dspark_vllm.confidences import confidences_for_vllm
 from dspark_vllm.images import apply_images
 from dspark_vllm.load import LoadPause
 from dspark_vllm.requests import PrefixOwners, TrackedRequest, VllmStepResults, new_request
@@ -138,12 +138,12 @@ class BatchDrafter:
             tally = self._tally  # `target_only` counts the requests that decode without drafts, by cause
             for slot, draft_request in pending.asked.items():
                 if (proposal := replies.proposals.get(slot)) is None:
-                    tally.asked(draft_request.depth)
+                    tally.count_requested(draft_request.depth)
                     tally.target_only["discarded"] += 1
                 elif proposal.tokens:
                     self._requests[slot].drafts = proposal.tokens
                 else:  # a draft model is still prefilling, so nothing will be verified
-                    tally.asked(0)
+                    tally.count_requested(0)
             tally.audits_passed += replies.audits_passed
             tally.audits_failed += replies.audits_failed
             if pending.asked:
@@ -157,7 +157,7 @@ class BatchDrafter:
 
     def confidences(self, replies: RoundProposals, slot: int) -> list[float]:
         """Return the confidences that vLLM gets for a proposal of the last step."""
-        return handed_over(replies.confidences[slot], self._requests[slot].seeded)
+        return confidences_for_vllm(replies.confidences[slot], self._requests[slot].seeded)
 
     def record_host_time(self, seconds: float) -> None:
         """Record vLLM's time from the last drafts to its next call. Async scheduling cannot hide it here."""
@@ -172,7 +172,7 @@ class BatchDrafter:
             verdicts = Counter(self._verdicts)
             self._verdicts = []
             for (drafts, kept, rejected), times in verdicts.items():
-                tally.asked(drafts, times)
+                tally.count_requested(drafts, times)
                 tally.count_verified(min(drafts, kept - 1 + rejected), min(drafts, kept - 1), times=times)
             tally.discards.update(link.discards)
             link.discards.clear()
@@ -288,7 +288,7 @@ class BatchDrafter:
             del tokens[first_position + len(kept_ids) :]
             tokens.append(anchor)
         # vLLM may recompute positions, as after a failed KV transfer. The worker's context is then out of date.
-        if lease is None or first_position != request.computed or lease.known >= len(tokens):
+        if lease is None or first_position != request.computed or lease.context_end >= len(tokens):
             self._end_lease(request)
             request.computed = first_position
             lease = self._begin_lease(slot, request)
@@ -347,7 +347,7 @@ class BatchDrafter:
         drafts = request.drafts
         request.drafts = None
         if drafts is not None:
-            self._tally.asked(len(drafts))
+            self._tally.count_requested(len(drafts))
             self._tally.discards["cancelled"] += 1
 
     @contextmanager

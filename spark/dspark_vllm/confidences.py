@@ -7,7 +7,7 @@ from dspark_proto import CONFIDENCE_MAX
 SEEDED_CONFIDENCE = 0.75
 
 
-def handed_over(units: Sequence[int], seeded: bool) -> list[float]:
+def confidences_for_vllm(units: Sequence[int], seeded: bool) -> list[float]:
     """Convert a worker's confidences, in `units` of 1 / `CONFIDENCE_MAX`, to probabilities for vLLM.
 
     A `seeded` request gets a constant instead. Requests with the same seed use the same random numbers, and compete for

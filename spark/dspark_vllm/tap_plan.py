@@ -78,4 +78,4 @@ def declare_tail(hf_config: Any, drafter: DrafterSpec) -> None:
     vLLM does that if a drafter's `sliding_window` is longer than the target's, or None.
     """
     if hf_config.model_type == _REPLAYING_MODEL_TYPE and drafter.tap_width:
-        hf_config.sliding_window = drafter.tail
+        hf_config.sliding_window = drafter.sliding_window

@@ -30,7 +30,7 @@ from dspark.drafters import draft_model
 from dspark.drafters.kind import DraftChain, DraftPolicy, LoadSettings
 from dspark.drafters.mtp.kind import DEFAULT_DEPTH
 from dspark.drafters.mtp.round_cost import estimate_logit_cost
-from dspark.drafters.small_model.shortlist import RECENT, Shortlists
+from dspark.drafters.small_model.shortlist import RECENT_TOKENS, Shortlists
 from dspark.models import families
 from dspark.models.engines.engine import ModelEngineOptions
 from dspark.models.files import safetensors_file
@@ -196,10 +196,12 @@ def generate_answers(target, threads, prompts, max_tokens):
         if slot:
             model.copy_kv(cache, 0, slot, template_tokens)
         question = Segment(slot, template_tokens, prompt[template_tokens:])
-        answer.extend(model.forward(cache, [question], logit_rows=[len(question.tokens) - 1]).best)
+        answer.extend(model.forward(cache, [question], logit_rows=[len(question.tokens) - 1]).argmax_ids)
     while running:
         steps = [Segment(slot, len(prompt + answer) - 1, answer[-1:]) for slot, (prompt, answer) in running.items()]
-        for (slot, (_, answer)), token in zip(list(running.items()), model.forward(cache, steps).best, strict=True):
+        for (slot, (_, answer)), token in zip(
+            list(running.items()), model.forward(cache, steps).argmax_ids, strict=True
+        ):
             answer.append(token)
             if token in tokenizer.eos_ids or len(answer) >= max_tokens:
                 del running[slot]
@@ -246,7 +248,7 @@ def print_coverage(chats_by_kind, vocab_size):
             for prompt, answer in chats:
                 # The first token comes from the prefill, and a shortlist holds for a whole round.
                 for start in range(1, len(answer), DEFAULT_DEPTH):
-                    ids = lists.after((prompt + answer[:start])[-RECENT:], lists.minimal).ids
+                    ids = lists.choose((prompt + answer[:start])[-RECENT_TOKENS:], lists.minimal).ids
                     missing += [token not in ids for token in answer[start : start + DEFAULT_DEPTH]]
                     sizes.append(len(ids))
             print(f"{kind:9}{name:18}{len(missing):6}{np.mean(missing):9.1%}{np.mean(sizes):10,.0f}")

@@ -89,7 +89,7 @@ def compare_engines(path, repetitions):
 
 
 def write_model(path, name, layers):
-    model = random_gguf.named(name, layers)
+    model = random_gguf.published_sizes_of(name, layers)
     model = replace(model, vocab=model.vocab * layers // MODELS[name].layers)
     first_tokens = byte_vocabulary({gguf.TokenType.NORMAL: ["ab"]}, ["a b"], "gpt-2", bos=0, eos=0)
     random_gguf.write(path, model, "Q4_K_M", print, vocabulary=first_tokens)

@@ -103,7 +103,7 @@ def compare_ttft(servers, seconds, tool_count):
     body = call_body("Hi", tool_count) | {"max_tokens": 1, "truncate_prompt_tokens": 32}
 
     def measure(server, _):
-        return 1000 * ask_all(server, [body])[1][0].first_s
+        return 1000 * ask_all(server, [body])[1][0].ttft_s
 
     for server in servers:
         measure(server, 0)
@@ -153,7 +153,7 @@ def measure_rate_beside(server, neighbours):
         for neighbour in neighbours:
             stack.enter_context(stream_in_background(server, neighbour))
         [answer] = ask_all(server, [body | {"dspark_speculate": False}])[1]
-    return (answer.completion_tokens - 1) / (answer.total_s - answer.first_s)
+    return (answer.completion_tokens - 1) / (answer.total_s - answer.ttft_s)
 
 
 def compare_slow_grammar(servers, seconds):

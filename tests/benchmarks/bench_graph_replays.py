@@ -15,7 +15,7 @@ from tempfile import TemporaryDirectory
 
 from dspark.app.serving.default_pair import TARGET
 from dspark.drafters.mtp.kind import STOP_BELOW
-from dspark.random_models.tiny_pair import write_target_with_head
+from dspark.random_models.tiny_pair import write_target_with_mtp_head
 from dspark.startup.speculative import PromptLookupSettings
 from dspark.targets.loading import load_for_serving
 from dspark.targets.source import open_target
@@ -121,7 +121,7 @@ def main():
         report_default_model()
     else:
         with TemporaryDirectory() as folder:
-            tiny = parts_of(write_target_with_head(Path(folder)), stop_below=None)
+            tiny = parts_of(write_target_with_mtp_head(Path(folder)), stop_below=None)
             report(tiny, [range(first, first + 20) for first in range(4)], temperature=0.8)
 
 

@@ -94,7 +94,7 @@ def select_window(window):
     """Return a function that lists the positions which `window` holds of a context of a given length."""
 
     def select(length):
-        first = window.first(length)
+        first = window.first_kept_position(length)
         return np.r_[: min(window.opening, first), first:length]
 
     return select
@@ -109,7 +109,7 @@ def replay(sampler, chat, select_positions, depth):
         taps = chat.taps[select_positions(position)]
         drafter.open(0, None)
         drafter.add_tokens(0, 0, chat.tokens[:position])
-        drafter.move(0, position - len(taps))
+        drafter.slide_window(0, position - len(taps))
         drafter.add_taps(0, position - len(taps), taps)
         draft = ProposalBuilder(DraftChain(0, depth, GREEDY, [chat.tokens[position]]), position, Keys(0, 0, 0))
         sampler.sample([draft])

@@ -25,18 +25,18 @@ REPETITIONS = 15
 
 def share_of_peak(kind):
     panels = Panels({"weight": stored(kind, OUTPUTS, INPUTS)[0]})
-    weight = panels.matrix("weight", narrow=True)
+    weight = panels.matrix("weight", int8_activations=True)
     x = np.random.default_rng(0).standard_normal((DEFAULT_PREFILL_CHUNK_TOKENS, INPUTS), np.float32)
     y = np.empty((len(x), OUTPUTS), np.float32)
     work = MatmulArgs(weight, x.ctypes.data, None, y.ctypes.data, rows=len(x))
     scratch = AlignedBuffer(np.uint8)
-    scratch.lend(work, panels.native.dspark_step_matmul(panels.code, work, 1))
+    scratch.attach_as_scratch(work, panels.native.dspark_step_matmul(panels.instruction_set_id, work, 1))
     shares = []
     for _ in range(REPETITIONS):
         started_s = time.thread_time()
-        panels.native.dspark_step_benchmark_multiply(panels.code, x.size * OUTPUTS, False, 1)
+        panels.native.dspark_step_benchmark_multiply(panels.instruction_set_id, x.size * OUTPUTS, False, 1)
         peak_ended_s = time.thread_time()
-        panels.native.dspark_step_matmul(panels.code, work, 1)
+        panels.native.dspark_step_matmul(panels.instruction_set_id, work, 1)
         shares.append((peak_ended_s - started_s) / (time.thread_time() - peak_ended_s))
     return median(shares)
 

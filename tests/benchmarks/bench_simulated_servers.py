@@ -148,7 +148,7 @@ class Server:
             72,
             lambda size: self._read_clock(profiled.run_pass(size)),
             in_passes=scenario.drafter.draft_steps > 0,
-            even_passes=scenario.pass_ms is not MOE,
+            has_constant_pass_time=scenario.pass_ms is not MOE,
             reuses_graph=scenario.size_change_steps > 0,
             verifies_separately=scenario.verifies_separately,
         )

@@ -59,7 +59,7 @@ def measure(servers, streams, history_tokens, seconds):
         for name, server in servers.items():
             _, answers, failures = server.ask(bodies, streams)
             assert not failures, failures
-            first_token_s = min(answer.began_s + answer.first_s for answer in answers)
+            first_token_s = min(answer.began_s + answer.ttft_s for answer in answers)
             decode_s[name] += max(answer.began_s + answer.total_s for answer in answers) - first_token_s
         deadline_s = deadline_s or time.monotonic() + seconds  # the first turn has the history's prefill
         if time.monotonic() >= deadline_s:

@@ -102,7 +102,7 @@ def compare_in_chat(options, serve_options):
         for number, question in enumerate(PROMPTS[: options.prompts]):
             prompt_ids = first_server.tokenize(question)
             for arm in order_arms(arms, number):
-                with runner.cores_watched(arm.server):
+                with runner.record_other_cpu_use(arm.server):
                     answers[arm.name].append(ask(arm, prompt_ids, options.max_tokens))
         print(f"other programs used {runner.record.others.used} cores")
     for name, its_answers in answers.items():

@@ -40,7 +40,7 @@ from dspark.bench.cases import BenchCase, BenchPrompts
 from dspark.bench.endpoint_view import MetricsReading
 from dspark.bench.peer_servers import ChildServer, ComparedCapacity, DsparkServer, download_models
 from dspark.bench.processes import bound_to
-from dspark.bench.record import Repetition, pooled, pooled_ratio, shown
+from dspark.bench.record import Repetition, format_optional, pooled, pooled_ratio
 from dspark.bench.remote_pair import split_cores
 from dspark.bench.runner import BenchArm, BenchRunner
 from dspark.errors import UserError
@@ -179,15 +179,15 @@ def _summarize(
     figures: dict[str, Any] = {
         "server": server.name,
         **asdict(row.cable),
-        "chat": compare(chats, lambda one: (one.decoded, one.seconds - one.first_s)),
+        "chat": compare(chats, lambda one: (one.decoded, one.seconds - one.ttft_s)),
         "prefill": compare(prefills, lambda one: one.work),
     }
     if isinstance(server, DsparkServer):
         figures["tokens_per_step"] = pooled([(one.decoded, one.steps) for one in chats[row.name]])
         figures["drafts_per_step"] = pooled([(one.speculation_total("verified"), one.steps) for one in chats[row.name]])
-        figures["step_ms"] = pooled([(1000 * (one.seconds - one.first_s), one.steps) for one in chats[row.name]])
+        figures["step_ms"] = pooled([(1000 * (one.seconds - one.ttft_s), one.steps) for one in chats[row.name]])
         figures["draft_wait_ms"] = pooled([(_sum_draft_wait_ms(one), one.steps) for one in chats[row.name]])
-        figures["step_rate"] = compare(chats, lambda one: (one.steps, one.seconds - one.first_s))
+        figures["step_rate"] = compare(chats, lambda one: (one.steps, one.seconds - one.ttft_s))
         del figures["step_rate"]["tok_s"]
         figures["request_ms"] = {"chat": _break_down(chats[row.name]), "prefill": _break_down(prefills[row.name])}
         figures["drafters"] = [worker["place"] for worker in server.facts().get("workers", ()) if worker["is_used"]]
@@ -237,9 +237,9 @@ def as_table(result: Mapping[str, Any]) -> str:
     for name, row in result["rows"].items():
         cells = [name]
         for case in (row["chat"], row["prefill"]):
-            cells += [shown(case["tok_s"]), _format_ratio(case), shown(case.get("announced"))]
+            cells += [format_optional(case["tok_s"]), _format_ratio(case), format_optional(case.get("announced"))]
         cells.append(_format_ratio(row["step_rate"]) if "step_rate" in row else "-")
-        cells += [shown(row.get("tokens_per_step")), shown(row.get("bytes_per_token_and_layer"), 0)]
+        cells += [format_optional(row.get("tokens_per_step")), format_optional(row.get("bytes_per_token_and_layer"), 0)]
         table.append([*cells, " + ".join(map(str, row.get("memory_mib", "-")))])
         if "status" in row:
             notes[row["server"]] = f"{row['server']}: {row['status']['note']}"
@@ -249,7 +249,9 @@ def as_table(result: Mapping[str, Any]) -> str:
 
 
 def _format_ratio(figure: Mapping[str, Any]) -> str:
-    return "-" if figure["ratio"] is None else f"{shown(figure['ratio'])} +- {shown(figure['error'])}"
+    return (
+        "-" if figure["ratio"] is None else f"{format_optional(figure['ratio'])} +- {format_optional(figure['error'])}"
+    )
 
 
 def _format_request_times(result: Mapping[str, Any]) -> str:
@@ -258,7 +260,7 @@ def _format_request_times(result: Mapping[str, Any]) -> str:
     for case in ("chat", "prefill"):
         for name, row in result["rows"].items():
             if times_ms := row.get("request_ms", {}).get(case):
-                table.append([f"{case}: {name}", *(shown(times_ms[part], 0) for part in parts)])
+                table.append([f"{case}: {name}", *(format_optional(times_ms[part], 0) for part in parts)])
     return tables.as_columns(table)
 
 

@@ -67,10 +67,10 @@ class WeightReadCounter:
 
     def __init__(self, checkpoint: V4Checkpoint) -> None:
         c = self._config = checkpoint.config
-        self._network = V4Network(c, checkpoint.tensors(), narrow=True)
-        self._memory = self._network.new_memory(1, c.tail)
+        self._network = V4Network(c, checkpoint.tensors(), int8_activations=True)
+        self._memory = self._network.new_memory(1, c.sliding_window)
         self._end = 0
-        sizes = {name: size_in_file(name, entry) for name, entry in tensors.table(c).items()}
+        sizes = {name: size_in_file(name, entry) for name, entry in tensors.expected_tensors(c).items()}
         self._expert = sum(size for name, size in sizes.items() if name.startswith("mtp.0.ffn.experts.0."))
         looked_up, multiplied = tensors.markov(c)
         self._others = sum(
@@ -88,7 +88,7 @@ class WeightReadCounter:
         self._network.write_context(self._memory, taps, torch.zeros_like(positions), positions)
         slot, end, anchor = torch.tensor([[0], [self._end], [step.tokens[-1]]])
         with mock.patch.object(CodedExperts, "__call__", autospec=True, side_effect=CodedExperts.__call__) as calls:
-            self._network.blocks(self._memory, slot, end, anchor, self._config.tail)
+            self._network.blocks(self._memory, slot, end, anchor, self._config.sliding_window)
         experts = sum(len(call.args[2].unique()) for call in calls.call_args_list)
         return experts, self._others + experts * self._expert
 
@@ -152,7 +152,7 @@ def _steps(checkpoint: V4Checkpoint, count: int) -> list[Step]:
             random.integers(c.vocab_size, size=1 if number else rows + 1).tolist(),
             bf16_bits(random.standard_normal((rows, c.tap_width), np.float32)),
         )
-        for number, rows in enumerate([c.tail, *[COMMITTED] * (count - 1)])
+        for number, rows in enumerate([c.sliding_window, *[COMMITTED] * (count - 1)])
     ]
 
 

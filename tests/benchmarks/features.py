@@ -80,7 +80,7 @@ def run(target: str, speculative: str, options: FeatureOptions, log: Callable[[s
 def _medians(repetitions: Sequence[Repetition]) -> dict[str, float | None]:
     return {
         "cached_tokens": median([repetition.answers[0].cached_tokens for repetition in repetitions]),
-        "first_s": median([repetition.first_s for repetition in repetitions]),
+        "first_s": median([repetition.ttft_s for repetition in repetitions]),
         "tokens_per_step": median([repetition.decoded / max(1, repetition.steps) for repetition in repetitions]),
         "tok_s": median([repetition.decode_rate for repetition in repetitions]),
     }
@@ -96,7 +96,7 @@ def _prefix_cache(server: DsparkServer, options: FeatureOptions) -> dict[str, An
         repetitions += [Repetition.of(*server.ask([body])) for _ in range(2)]
     fresh = repetitions[::2]
     cached = repetitions[1::2]
-    share = median(ratios(cached, fresh, "first_s"))
+    share = median(ratios(cached, fresh, "ttft_s"))
     return {"fresh": _medians(fresh), "cached": _medians(cached), "first_s_ratio": share}
 
 

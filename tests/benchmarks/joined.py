@@ -36,9 +36,9 @@ from dspark.bench.against import THIS, compared
 from dspark.bench.cases import BenchCase, BenchPrompts
 from dspark.bench.peer_servers import IDLE_WINDOW_S, NO_DRAFTS, START_TIMEOUT_S, download_models, dspark_child
 from dspark.bench.processes import bound_to, cpu_seconds, process_tree
-from dspark.bench.record import Repetition, remarks, shown
+from dspark.bench.record import Repetition, format_optional, remarks
 from dspark.bench.relay import DelayedLink
-from dspark.bench.remote_pair import RoleCpus, ServerOnShare, split_cores
+from dspark.bench.remote_pair import PinnedServer, RoleCpus, split_cores
 from dspark.bench.runner import BenchArm, BenchRunner
 from dspark.bench.serial_time import pass_logs
 from dspark.bench.speculation import BenchOptions
@@ -57,7 +57,7 @@ MAX_TRIAL_ANSWERS = 50
 """The number of answers after which the measurement begins even if the server has not chosen its drafter."""
 
 
-class JoinedPair(ServerOnShare):
+class JoinedPair(PinnedServer):
     """`dspark serve` and `dspark join`, paired in a temporary folder. Without `hosts`, they meet on loopback."""
 
     def __init__(self, options: BenchOptions, cores: RoleCpus, cable: Cable, hosts: TwoHosts | None) -> None:
@@ -139,8 +139,8 @@ def run(options: BenchOptions, cables: Sequence[Cable], log: Callable[[str], Non
     """Run the benchmark, and return the result, whose keys the module's docstring lists."""
     cores = split_cores()
 
-    def create_server(name: str, speculative: str) -> ServerOnShare:
-        return ServerOnShare(name, options.target, speculative, options.capacity, options.verifier_arguments, cores)
+    def create_server(name: str, speculative: str) -> PinnedServer:
+        return PinnedServer(name, options.target, speculative, options.capacity, options.verifier_arguments, cores)
 
     alone = create_server(ALONE, options.speculative)
     control = create_server(CONTROL, options.speculative)
@@ -171,7 +171,7 @@ def run(options: BenchOptions, cables: Sequence[Cable], log: Callable[[str], Non
         cases = {}
         rounds = {}
         for case in options.cases:
-            count = options.prompts if case.one_by_one else options.repetitions
+            count = options.prompts if case.is_single_prompt else options.repetitions
             found = runner.measure(case, arms, prompts, count, lambda repetition: repetition.decode_rate)
             cases[case.name] = {name: compared(found[name], found[ALONE]) for name in found if name != ALONE}
             steps = {server: _read_steps(server, found[server.name]) for server in servers}
@@ -201,11 +201,11 @@ def _enter_first_machine(stack: ExitStack, log: Callable[[str], None]) -> TwoHos
     return hosts
 
 
-def _read_steps(server: ServerOnShare, repetitions: Sequence[Repetition]) -> list[TracedStep]:
+def _read_steps(server: PinnedServer, repetitions: Sequence[Repetition]) -> list[TracedStep]:
     return round_timeline.read_steps(server.url, [answer for one in repetitions for answer in one.answers])
 
 
-def _describe_rounds(server: ServerOnShare, steps: list[TracedStep], steps_alone: list[TracedStep]) -> dict[str, Any]:
+def _describe_rounds(server: PinnedServer, steps: list[TracedStep], steps_alone: list[TracedStep]) -> dict[str, Any]:
     """Return where the time of a server's steps went."""
     described: dict[str, Any] = {
         "verifier": round_timeline.summarize_verifier(steps),
@@ -228,7 +228,9 @@ def as_table(result: Mapping[str, Any]) -> str:
         rounds = result["rounds"][case]
         lines += ["", _format_speeds(case, arms, rounds), "", _format_stages(rounds)]
     memory = result["memory_mib"]
-    rows = [[f"  {name}", shown(mib, 0), shown(mib / memory[TARGET], 3)] for name, mib in memory.items()]
+    rows = [
+        [f"  {name}", format_optional(mib, 0), format_optional(mib / memory[TARGET], 3)] for name, mib in memory.items()
+    ]
     lines += ["", tables.as_columns([["memory", "MiB", "ratio"], *rows]), ""]
     lines += [f"{name}: {status['note'] or 'It drafts.'}" for name, status in result["machines"].items()]
     if not result["in_namespaces"]:
@@ -240,10 +242,13 @@ def _format_speeds(case: str, arms: Mapping[str, Any], rounds: Mapping[str, Any]
     labels = {"tok_s": "whole request", "decode_tok_s": "after the first", "tokens_per_step": "tokens per step"}
     rows = [[f"{case}, over '{ALONE}'", "tokens/s", *labels.values(), "announced", "hit rate"]]
     for name, figures in arms.items():
-        ratios = [f"{shown(figures[key]['ratio'], 3)} +- {shown(figures[key]['error'], 3)}" for key in labels]
-        announced = shown(rounds[name].get("announced_gain"))
-        hit_rate = shown(rounds[name].get("drafter", {}).get("hit_rate"))
-        rows.append([f"  {name}", shown(figures["tok_s"][THIS]), *ratios, announced, hit_rate])
+        ratios = [
+            f"{format_optional(figures[key]['ratio'], 3)} +- {format_optional(figures[key]['error'], 3)}"
+            for key in labels
+        ]
+        announced = format_optional(rounds[name].get("announced_gain"))
+        hit_rate = format_optional(rounds[name].get("drafter", {}).get("hit_rate"))
+        rows.append([f"  {name}", format_optional(figures["tok_s"][THIS]), *ratios, announced, hit_rate])
     return tables.as_columns(rows)
 
 
@@ -252,8 +257,8 @@ def _format_stages(rounds: Mapping[str, Any]) -> str:
     for name, described in rounds.items():
         verifier_ms = [described["verifier"].get(stage) for stage in round_timeline.STAGES]
         drafter_ms = [described.get("drafter", {}).get(kind) for kind in ("awaited", "overrun", "ahead")]
-        times = [shown(ms, 1) for ms in (*verifier_ms, *drafter_ms)]
-        rows.append([f"  {name}", *times, shown(described["target_slowdown"])])
+        times = [format_optional(ms, 1) for ms in (*verifier_ms, *drafter_ms)]
+        rows.append([f"  {name}", *times, format_optional(described["target_slowdown"])])
     return tables.as_columns(rows)
 
 

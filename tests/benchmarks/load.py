@@ -21,7 +21,7 @@ import numpy as np
 
 from dspark.bench.cases import BenchCase, BenchPrompts
 from dspark.bench.peer_servers import NO_DRAFTS, ComparedCapacity, DsparkServer
-from dspark.bench.record import Repetition, pooled, pooled_ratio, shown
+from dspark.bench.record import Repetition, format_optional, pooled, pooled_ratio
 from dspark.bench.runner import BenchArm, BenchRunner
 from dspark.process.output import tables
 from dspark.targets.source import open_target
@@ -84,9 +84,9 @@ def _row(streams: int, name: str, repetitions: Sequence[Repetition]) -> dict[str
         "requests": len(answers) + len(failures),
         "failures": sorted(set(failures)),
         "tok_s": pooled([repetition.work for repetition in repetitions]),
-        "first_token_ms": _percentiles([a.first_s for a in answers]),
+        "first_token_ms": _percentiles([a.ttft_s for a in answers]),
         "gap_ms": _percentiles([gap for a in answers for gap in a.gaps_s]),
-        "per_token_ms": _percentiles([(a.total_s - a.first_s) / (a.completion_tokens - 1) for a in answers]),
+        "per_token_ms": _percentiles([(a.total_s - a.ttft_s) / (a.completion_tokens - 1) for a in answers]),
     }
 
 
@@ -98,9 +98,14 @@ def as_table(rows: Sequence[Mapping[str, Any]]) -> str:
     """Format the result as text."""
     cells = [["streams", "speculation", "requests", "tok/s", *_LATENCIES.values(), "speedup", "standard error", ""]]
     for row in rows:
-        counts = row["streams"], row["speculation"], f"{row['answered']}/{row['requests']}", shown(row["tok_s"], 1)
+        counts = (
+            row["streams"],
+            row["speculation"],
+            f"{row['answered']}/{row['requests']}",
+            format_optional(row["tok_s"], 1),
+        )
         latencies = ("{p50} / {p99}".format(**row[name]) for name in _LATENCIES)
-        speedup = shown(row.get("speedup"), 3), shown(row.get("speedup_error"), 3)
+        speedup = format_optional(row.get("speedup"), 3), format_optional(row.get("speedup_error"), 3)
         cells.append([*counts, *latencies, *speedup, "the worst load" if row.get("worst") else ""])
     failures = (failure for row in rows for failure in row["failures"])
     return "\n".join(["latencies in ms, p50 / p99", tables.as_columns(cells), *failures])

@@ -49,7 +49,7 @@ from dspark.app.serving import cores
 from dspark.bench.cases import WARM_UP_TOKENS, BenchCase, BenchPrompts, BenchRequest
 from dspark.bench.peer_servers import NO_DRAFTS, ChildServer, ComparedCapacity, DsparkServer
 from dspark.bench.processes import process_tree, status_kib
-from dspark.bench.record import Repetition, remarks, shown
+from dspark.bench.record import Repetition, format_optional, remarks
 from dspark.bench.report import three_quartiles
 from dspark.bench.runner import BenchArm, BenchRunner, RateOf
 from dspark.bench.streamed_completions import call
@@ -239,7 +239,7 @@ def _decode_rate(repetition: Repetition) -> float:
 def _prefill_rate(repetition: Repetition) -> float:
     """Return the computed tokens per second. Those from the prefix cache do not count."""
     (answer,) = repetition.answers
-    return (answer.prompt_tokens - answer.cached_tokens) / answer.first_s
+    return (answer.prompt_tokens - answer.cached_tokens) / answer.ttft_s
 
 
 def _compare_speeds(measured: _Measured, rate_of: RateOf) -> dict[str, Any]:
@@ -283,7 +283,7 @@ def as_table(result: Mapping[str, Any]) -> str:
     peer = result["peer"]
     rows = [["", OWN, peer, "ratio", "quartiles"]]
     for name, case in result["cases"].items():
-        speeds = [shown(case["tok_s"][server], 1) for server in (OWN, peer)]
+        speeds = [format_optional(case["tok_s"][server], 1) for server in (OWN, peer)]
         rows.append([f"{name}, tokens/s", *speeds, *_quartile_cells(case["ratio_quartiles"])])
     mtp_round = result["mtp_round"] or {}
     if quartiles := mtp_round.get("quartiles of that ratio"):
@@ -294,7 +294,9 @@ def as_table(result: Mapping[str, Any]) -> str:
         ("  over the file without its n-gram table", "private_over_file", 3),
         ("  and without its MTP head", "private_over_file_without_head", 3),
     ):
-        rows.append([label, *(shown(result["memory"][server][key], digits) for server in (OWN, peer)), "", ""])
+        rows.append(
+            [label, *(format_optional(result["memory"][server][key], digits) for server in (OWN, peer)), "", ""]
+        )
     heading = (
         f"{result['model']}, {result['layers']} layers, on {result['cores']} cores of {result['processor']}: "
         f"dspark {result['version']} ({result['dtype']}), {peer} {result['peer_version']}; medians, without drafts"
@@ -310,10 +312,10 @@ def _format_points(result: Mapping[str, Any]) -> str:
     rows = [["context", f"{OWN} decodes, tokens/s", "reading memory, GB/s"]]
     for point in result["curves"]["decoding"]:
         read_gb_s = result["read_gb_s"][str(point["context"])]
-        rows.append([f"{point['context']:,}", shown(point["tok_s"][OWN], 1), shown(read_gb_s, 1)])
+        rows.append([f"{point['context']:,}", format_optional(point["tok_s"][OWN], 1), format_optional(read_gb_s, 1)])
     return tables.as_columns(rows)
 
 
 def _quartile_cells(quartiles: Sequence[float]) -> list[str]:
-    first, median, third = map(shown, quartiles)
+    first, median, third = map(format_optional, quartiles)
     return [median, f"{first} .. {third}"]

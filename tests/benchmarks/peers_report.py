@@ -39,7 +39,7 @@ from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
-from dspark.bench.record import BenchRecord, Repetition, median, pooled, ratios, remarks, shown
+from dspark.bench.record import BenchRecord, Repetition, format_optional, median, pooled, ratios, remarks
 from dspark.bench.report import spread
 
 OWN = "dspark"
@@ -121,7 +121,7 @@ def _add_case(
             "ratio": median(ratios(found, repetitions[best], "rate")),
             "decode_tok_s": round(_median(found, "decode_rate"), 2) or None,
             "decode_ratio": median(ratios(found, repetitions[best_decoding], "decode_rate")),
-            "ttft_ms": round(1000 * _median(found, "first_s"), 1),
+            "ttft_ms": round(1000 * _median(found, "ttft_s"), 1),
             **_round_trips(found),
         }
         for name, found in repetitions.items()
@@ -197,13 +197,15 @@ def as_table(result: Mapping[str, Any]) -> str:
         _LINE("tok/s", "ratio", "tok/s", "ratio", "TTFT, ms", "").rstrip(),
     ]
     for case, arms in result["arms"].items():
-        quartiles = " .. ".join(map(shown, result["quartiles"][f"ratio_{case}"]))
+        quartiles = " .. ".join(map(format_optional, result["quartiles"][f"ratio_{case}"]))
         lines.append(f"{case}: ratio {result[f'ratio_{case}']:.2f} ({quartiles}) to {result[f'peer_{case}']}")
         for name, arm in arms.items():
-            whole = shown(arm["tok_s"], 1), shown(arm["ratio"])
-            decode = shown(arm["decode_tok_s"], 1), shown(arm["decode_ratio"])
-            trips = [f"{shown(arm[key])} {key.replace('_', ' ')}" for key in arm if key.startswith(ROUND_TRIPS)]
-            lines.append(_LINE(*whole, *decode, shown(arm["ttft_ms"], 0), "; ".join([name, *trips])))
+            whole = format_optional(arm["tok_s"], 1), format_optional(arm["ratio"])
+            decode = format_optional(arm["decode_tok_s"], 1), format_optional(arm["decode_ratio"])
+            trips = [
+                f"{format_optional(arm[key])} {key.replace('_', ' ')}" for key in arm if key.startswith(ROUND_TRIPS)
+            ]
+            lines.append(_LINE(*whole, *decode, format_optional(arm["ttft_ms"], 0), "; ".join([name, *trips])))
         for name, search in result.get("tuning", {}).get(case, {}).items():
             lines.append(f"  {name}: {search['chosen']}")
     if "chat_sampling" in result:

@@ -50,8 +50,8 @@ def run(
     starts = {
         name: {
             "cached_tokens": one.cached_tokens,
-            "first_s": one.first_s,
-            "over_computed": one.first_s / computed.first_s,
+            "first_s": one.ttft_s,
+            "over_computed": one.ttft_s / computed.ttft_s,
             "same_text": one.text == computed.text,
         }
         for name, one in answers.items()

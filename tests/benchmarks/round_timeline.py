@@ -62,7 +62,7 @@ def read_steps(url: str, answers: Sequence[TimedCompletion]) -> list[TracedStep]
 
     def is_decoding(step: TracedStep) -> bool:
         middle_s = (step.start_s + step.end_s) / 2
-        return any(answer.first_s < middle_s - answer.began_s < answer.total_s for answer in answers)
+        return any(answer.ttft_s < middle_s - answer.began_s < answer.total_s for answer in answers)
 
     return list(filter(is_decoding, steps))
 

@@ -51,7 +51,7 @@ def run(model: Target, context: int, repetitions: int, text: Sequence[int]) -> d
     def cases(slot: int) -> dict[str, Callable[[], object]]:
         return {
             READING: model.read_weights,
-            MULTIPLYING: partial(model.only_multiply, 6),
+            MULTIPLYING: partial(model.benchmark_multiplications, 6),
             **{f"{rows} row(s)": partial(forward, [segment(slot, context, rows)]) for rows in ROWS},
             f"{STREAMS} requests": partial(forward, [segment(each, context, 1) for each in range(STREAMS)]),
         }

@@ -97,7 +97,7 @@ def test_sizes_that_make_no_sense_are_refused(options):
 
 @pytest.mark.slow
 def test_a_run_fills_the_table_and_computes_the_long_prompt_once(options):
-    real = random_gguf.named("qwen4-35b-a3b", 4, ngram_rows=1000)
+    real = random_gguf.published_sizes_of("qwen4-35b-a3b", 4, ngram_rows=1000)
     sizes = {"embedding_length": 512, "embedding_length_per_layer_input": 32, "expert_count": 16}
     small = replace(real, vocab=50_000, metadata=real.metadata | sizes)
     options.model.unlink()

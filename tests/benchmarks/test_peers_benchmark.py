@@ -347,7 +347,7 @@ def test_the_first_token_is_no_keepalive_and_no_half_event() -> None:
     events = [f"data: {json.dumps(event)}\n\n".encode() for event in (first, last, {"choices": [], "usage": usage})]
     pieces = [b": keepalive\n\n", events[0][:9], events[0][9:], events[1] + events[2], b"data: [DONE]\n\n"]
     answer = _read(10.0, [(11.0 + at, piece) for at, piece in enumerate(pieces)])
-    assert (answer.first_s, answer.total_s, answer.token_ids) == (3.0, 5.0, (97, 98))
+    assert (answer.ttft_s, answer.total_s, answer.token_ids) == (3.0, 5.0, (97, 98))
     assert (answer.prompt_tokens, answer.completion_tokens, answer.cached_tokens) == (3, 2, 0)
 
 

@@ -238,11 +238,11 @@ def test_switching(run_here):
 @pytest.fixture
 def narrow_ternary_model(monkeypatch):
     """Shrink the model to the width of one block of its Hadamard rotation."""
-    model = random_gguf.named("qwen3.8-27b", 4)
+    model = random_gguf.published_sizes_of("qwen3.8-27b", 4)
     sizes = {"embedding_length": 1024, "feed_forward_length": 1024, "attention.head_count": 4}
     sizes |= {"attention.head_count_kv": 1, "ssm.inner_size": 1024, "ssm.time_step_rank": 8, "ssm.group_count": 4}
     narrow = replace(model, vocab=512, metadata=model.metadata | sizes)
-    monkeypatch.setattr(random_gguf, "named", lambda name, layers: narrow)
+    monkeypatch.setattr(random_gguf, "published_sizes_of", lambda name, layers: narrow)
 
 
 @pytest.fixture

@@ -28,7 +28,7 @@ from dspark import __all__ as EXPORTED_BY_DSPARK
 from dspark.app.cli import app
 from dspark.drafters.blocks import drafter_config, phrases
 from dspark.drafters.blocks.on_torch.drafter import DrafterCheckpoint
-from dspark.random_models.tiny_pair import write_target_with_head
+from dspark.random_models.tiny_pair import write_target_with_mtp_head
 from dspark.startup import speculative
 from dspark.targets.source import open_target
 from dspark.training import phrase_fitting
@@ -217,7 +217,7 @@ def write_head():
     """A target that thinks and fills in the middle, with a recurrent state and an MTP head."""
     sizes = {"hidden_size": 32, "intermediate_size": 32, "num_hidden_layers": 2, "full_attention_interval": 2}
     heads = {"num_attention_heads": 2, "num_key_value_heads": 1, "linear_num_key_heads": 1, "linear_num_value_heads": 2}
-    tokenizer = write_target_with_head(Path("head"), **sizes, **heads) / "tokenizer.json"
+    tokenizer = write_target_with_mtp_head(Path("head"), **sizes, **heads) / "tokenizer.json"
     marks = iter(("prefix", "suffix", "middle"))
     tokenizer.write_text(re.sub(r"extra\d", lambda _: f"fim_{next(marks)}", tokenizer.read_text(), count=3))
     Path("head-facts.json").write_text(dspark("conformance", "facts", "--target", "head", "--drafter", "mtp:head"))

@@ -23,7 +23,7 @@ from safetensors.torch import load_file
 from dspark.app.chat import saved
 from dspark.app.cli import app
 from dspark.app.instances import loaded_model, registry
-from dspark.app.launcher.cluster import NO_MOVES
+from dspark.app.launcher.cluster import NO_MOVE_STREAMS_FLAG
 from dspark.drafters.blocks import drafter_config, phrases
 from dspark.drafters.blocks.on_torch.drafter import DrafterCheckpoint
 from dspark.hub.hub import locate
@@ -208,7 +208,7 @@ def test_outline_compact_checkpoint_and_facts_file_draft_together(clients):
 
 def test_a_cluster_file_describes_the_same_cluster(release):
     # `move_streams: false` becomes a private option of the router, whose name has changed.
-    clusters = json.loads(json.dumps(release.offered["clusters"]).replace("--no-relay", NO_MOVES))
+    clusters = json.loads(json.dumps(release.offered["clusters"]).replace("--no-relay", NO_MOVE_STREAMS_FLAG))
     for name, released in clusters.items():
         assert known_part(meanings.cluster(release.folder / name), released) == released, name
 
@@ -331,7 +331,7 @@ class TestSinceDebe3e8:
         corpus = Corpus(folder, (0,), lambda: pytest.fail("the entries were computed anew"))
         stored = load_file(folder / "shard-00000.safetensors")
         answers = sorted((*corpus.training, *corpus.held_out), key=lambda answer: answer.tokens.storage_offset())
-        ids, probabilities = map(torch.cat, zip(*(answer.best() for answer in answers), strict=True))
+        ids, probabilities = map(torch.cat, zip(*(answer.top_tokens() for answer in answers), strict=True))
         assert torch.equal(ids, stored["best_ids"])
         assert torch.equal(probabilities, stored["best_probabilities"])
 

@@ -34,7 +34,7 @@ def serve_single_answer():
 
 
 def view_drafter(client):
-    (view,) = pool_view.views(client.get("/ready").json()["engine"])
+    (view,) = pool_view.worker_views(client.get("/ready").json()["engine"])
     return view
 
 
@@ -83,7 +83,7 @@ def test_a_drafter_that_fails_to_load_costs_no_answer_and_is_explained(tmp_path,
 def test_an_early_worker_drafts_or_is_ended(packed_pair, tmp_path, monkeypatch, option, first_worker_options):
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
     earlier_children = set(psutil.Process().children())
-    head_start.begin()
+    head_start.begin_server()
     arguments = [f"--target={packed_pair.target}", f"--drafter={packed_pair.drafter}", "--threads=2", option]
     with children.private_server(arguments, shows_progress=False, verbose=False) as access:
         (server,) = set(psutil.Process().children()) - earlier_children

@@ -119,7 +119,7 @@ def test_a_failed_start_gives_its_cause_and_status(capfd):
 def test_nobody_else_can_use_a_private_server(packed_pair):
     with children.private_server([str(packed_pair.target)], shows_progress=False, verbose=False) as access:
         assert httpx.get(f"{access.url}/v1/models", trust_env=False, timeout=60).status_code == 401
-        assert registry.known() == []
+        assert registry.list_recorded_servers() == []
 
 
 @pytest.mark.parametrize(

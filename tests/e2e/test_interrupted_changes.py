@@ -16,13 +16,13 @@ CHAT = {"prompt": list(range(5, 205)), "temperature": 0, "ignore_eos": True, "ma
 HOLDING_HAND_OVERS = """
 import os, time
 from dspark_spark.engine.cache import hand_over
-take_out = hand_over.take_out
+export_prefixes = hand_over.export_prefixes
 def take_out_once_released(*arguments):
     while os.path.exists(FLAG):
         open(FLAG + "-reached", "w").close()
         time.sleep(0.05)
-    return take_out(*arguments)
-hand_over.take_out = take_out_once_released
+    return export_prefixes(*arguments)
+hand_over.export_prefixes = take_out_once_released
 """
 """Makes a server wait at the start of a hand-over, while a file exists."""
 

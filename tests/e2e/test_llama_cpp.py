@@ -13,7 +13,7 @@ import pytest
 from dspark.models.engines import register
 from dspark.models.engines.engine import ModelEngineOptions
 from dspark.models.segments import Segment
-from dspark.random_models.tiny_gguf import UNROUNDED, write_gguf
+from dspark.random_models.tiny_gguf import BATCH_INVARIANT_OPTIONS, write_gguf
 from dspark.sampling.processors import SamplingPolicy
 from dspark.targets.source import open_target
 from tests.compatibility.record_wire import ROOT, started
@@ -151,7 +151,7 @@ def check_second_turns(client, rows_run):
 @pytest.mark.parametrize("architecture", ["olmo2", "lfm2"], ids=["window", "snapshots"])
 def test_a_second_turn_finds_the_first_answer_in_the_cache(tmp_path, rows_run, architecture):
     target, small = (write_gguf(tmp_path / f"{noise}.gguf", architecture, noise=noise) for noise in (0, 0.03))
-    with served(target, "--drafter", small, "--stop-below", "0", *UNROUNDED) as client:
+    with served(target, "--drafter", small, "--stop-below", "0", *BATCH_INVARIANT_OPTIONS) as client:
         check_second_turns(client, rows_run)
         check_greedy_text(client)
 
@@ -161,7 +161,7 @@ def test_a_recurrent_model_that_only_it_knows_with_a_draft_model(tmp_path, rows_
     target, small = (write_gguf(tmp_path / f"{noise}.gguf", "mamba", noise=noise) for noise in (0, 0.03))
     prompt, sampling = [3, 14, 15, 92], Sampling(SamplingPolicy(1.0, top_k=3))
     law = target_distribution(Path(target), prompt, sampling, 3)
-    with served(target, "--drafter", small, "--stop-below", "0", *UNROUNDED) as client:
+    with served(target, "--drafter", small, "--stop-below", "0", *BATCH_INVARIANT_OPTIONS) as client:
         assert engine_of(client) == "llama.cpp"
         check_greedy_text(client)
         rows_run()
@@ -192,7 +192,7 @@ def test_grammar_thought_and_translated_drafts_with_its_tokenizer(tmp_path):
     small = write_gguf(tmp_path / "small.gguf", "lfm2", noise=0.05, change=other_tokens)
     schema = {"type": "object", "properties": {"a": {"enum": ["the ink", "é"]}}, "required": ["a"]}
     shape = {"type": "json_schema", "json_schema": {"name": "it", "schema": schema | {"additionalProperties": False}}}
-    with served(target, "--drafter", small, "--stop-below", "0", *UNROUNDED) as client:
+    with served(target, "--drafter", small, "--stop-below", "0", *BATCH_INVARIANT_OPTIONS) as client:
         body = {"messages": FRANCE, "max_tokens": 80, "response_format": shape, "thinking_token_budget": 8}
         said = post(client, "chat/completions", **body)["choices"][0]["message"]
         letters = {"prompt": "abc", "max_tokens": 60, "logit_bias": dict.fromkeys(map(str, range(64, 90)), 1)}
@@ -229,7 +229,7 @@ def test_the_shipped_drafter_reads_its_taps():
 
 @pytest.mark.slow
 def test_the_mtp_head_of_a_qwen_reads_its_final_norm(tmp_path):
-    with served(write_qwen(tmp_path), "--engine", "llama.cpp", *UNROUNDED) as client:
+    with served(write_qwen(tmp_path), "--engine", "llama.cpp", *BATCH_INVARIANT_OPTIONS) as client:
         check_greedy_text(client)
         assert "num_accepted_copied_tokens_total 0.0" in client.get("/metrics").text
 

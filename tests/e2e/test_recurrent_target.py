@@ -15,7 +15,12 @@ import pytest
 
 from dspark.native import step_library
 from dspark.random_models import tiny_hybrid
-from dspark.random_models.tiny_pair import write_drafter, write_sibling, write_stranger, write_target_with_head
+from dspark.random_models.tiny_pair import (
+    write_drafter,
+    write_noisy_copy,
+    write_noisy_copy_with_other_tokenizer,
+    write_target_with_mtp_head,
+)
 from dspark.startup.speculative import PromptLookupSettings
 from dspark.targets.loading import load_for_serving
 from dspark.targets.source import open_target
@@ -69,7 +74,7 @@ def plain(parts):
 @pytest.mark.parametrize("caching", CACHING)
 @pytest.mark.parametrize("source", ["copies", "draft model", "translated", "dspark"])
 def test_greedy_text_is_the_same_with_every_source_of_drafts(parts, target, plain, tmp_path, source, caching):
-    if write := {"draft model": write_sibling, "translated": write_stranger}.get(source):
+    if write := {"draft model": write_noisy_copy, "translated": write_noisy_copy_with_other_tokenizer}.get(source):
         parts = with_draft_model(parts, target, write(tmp_path / "small", target))
     rig = rig_of(
         parts,
@@ -148,7 +153,7 @@ class Chats:
 @pytest.fixture(scope="module", params=["copies", pytest.param("head", marks=pytest.mark.slow)])
 def served(request, tmp_path_factory):
     directory, has_head = tmp_path_factory.mktemp("served"), request.param == "head"
-    directory = write_target_with_head(directory) if has_head else tiny_hybrid.write(directory, mtp=False)
+    directory = write_target_with_mtp_head(directory) if has_head else tiny_hybrid.write(directory, mtp=False)
     if sources := os.environ.get("DSPARK_TEST_LLAMA_CPP"):
         (directory / "chat_template.jinja").write_text(Path(sources, "models/templates/Qwen3.5-4B.jinja").read_text())
     options = ["--port", "0", "--slots", "2", "--threads", "1"]

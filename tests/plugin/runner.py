@@ -149,11 +149,11 @@ class Runner:
         self.ranks[0]._catch_up(self.drafter)
         for name, slot in self.running.items():
             lease, text = self.link._slots.leases[slot], self.texts[name]
-            assert (lease.tokens[:], lease.known) == (text, self.computed[name])
+            assert (lease.tokens[:], lease.context_end) == (text, self.computed[name])
             if self.client.taps is None:
                 assert lease.digest == prefix_digest(text[:-1], lease.start_digest)
                 continue
-            taps = taps_of(torch.tensor(text), torch.arange(len(text)))[lease.start : lease.known]
+            taps = taps_of(torch.tensor(text), torch.arange(len(text)))[lease.start : lease.context_end]
             assert bytes(lease.raw_taps(lease.start)) == taps.bfloat16().view(torch.int16).numpy().tobytes()
         self.finish(*self.running)
         check_link_idle(self.link)

@@ -16,7 +16,7 @@ from dspark.drafters.blocks.drafter import BlockDrafter
 from dspark.drafters.mtp.drafter import MtpDrafter
 from dspark.models.engines.on_torch.loading import load_target
 from dspark.models.segments import FINAL_NORM, Segment
-from dspark.random_models.tiny_pair import hf_config, write_drafter, write_target, write_target_with_head
+from dspark.random_models.tiny_pair import hf_config, write_drafter, write_target, write_target_with_mtp_head
 from dspark.startup.speculative import EMBEDDED_DRAFTER
 from dspark.targets.source import open_target
 from dspark.training import portable
@@ -291,7 +291,7 @@ def test_a_worker_drafts_with_the_mtp_head_of_a_hybrid_target(tmp_path, monkeypa
     the text would: a rejected draft that stayed in a state would move all that follow."""
     # The smallest heads that those kernels take.
     sizes = {"key_head_dim": 64, "value_head_dim": 64, "num_key_heads": 1, "num_value_heads": 2}
-    target = write_target_with_head(tmp_path / "target", **{f"linear_{name}": size for name, size in sizes.items()})
+    target = write_target_with_mtp_head(tmp_path / "target", **{f"linear_{name}": size for name, size in sizes.items()})
     rows, told = {}, {}
     for name, seen in (("add_taps", rows), ("add_tokens", told)):
 

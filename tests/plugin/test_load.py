@@ -122,7 +122,7 @@ def test_a_batch_that_is_a_little_too_large_keeps_its_contexts_and_waits_for_no_
     for _ in range(3):
         runner.step(depth=0, a=0, b=0)
         steady.step(a=0, b=0)
-        assert runner.link._slots.leases[0].known == runner.computed["a"] - 1  # one step behind
+        assert runner.link._slots.leases[0].context_end == runner.computed["a"] - 1  # one step behind
     assert MessageType.STEP not in runner.wire.sent
     assert {(counts.blocking, counts.uploads) for counts, _ in steps} == {(1, 0)}
     assert runner.step(a=0) == steady.step(a=0) != [FILLERS]
@@ -198,7 +198,7 @@ def test_a_chunk_inside_a_prompt_goes_out_whole(parts, monkeypatch):
 
 def stored_positions(runner, slot):
     lease = runner.link._slots.leases.get(slot)
-    return lease.known if lease else 0
+    return lease.context_end if lease else 0
 
 
 @pytest.mark.parametrize("rows", [False, True])

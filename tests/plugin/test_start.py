@@ -73,7 +73,7 @@ def test_the_targets_mtp_head_is_named_or_chosen_and_needs_no_layer_of_vllm(tmp_
 @pytest.mark.parametrize("field", ["drafter", "model", None])
 def test_a_draft_model_is_named_or_chosen_as_a_worker_chooses(sibling_pair, monkeypatch, field):
     small, said = str(sibling_pair.drafter), []
-    monkeypatch.setattr(drafter_choice, "small_models", lambda target: [SiblingDraftModel(small, 1, ())])
+    monkeypatch.setattr(drafter_choice, "list_draft_models", lambda target: [SiblingDraftModel(small, 1, ())])
     drafter = find_pair(
         spec(sibling_pair, **{"drafter": None} | ({field: small} if field else {})), said.append
     ).drafter

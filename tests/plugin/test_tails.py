@@ -22,7 +22,7 @@ pytestmark = pytest.mark.system
 
 TAIL, ROW_BYTES = 24, 256
 TEXT = random.Random(0).choices(range(100), k=150)
-V41 = SimpleNamespace(tail=128, draft_window=None, max_depth=7, tap_width=15_360)
+V41 = SimpleNamespace(sliding_window=128, draft_window=None, max_depth=7, tap_width=15_360)
 
 
 def with_tail(parts, tail):
@@ -45,7 +45,7 @@ def decode(runner, prompt_tokens, tokens):
         lease = runner.link._slots.leases[0]
         if runner.drafts["a"] == FILLERS:
             fillers.append(len(lengths))
-        lengths.append(lease.known - lease.start)
+        lengths.append(lease.context_end - lease.start)
         runner.step(a=len(FILLERS))
     return lengths, fillers
 
@@ -151,7 +151,7 @@ def test_pinned_memory_grows_only_on_a_discrete_gpu_when_many_prompts_end(
     ],
 )
 def test_only_a_hit_that_brings_too_few_taps_needs_a_cache(tail, replayed, given, draft_window, mib, caches):
-    plan = plan_taps(SimpleNamespace(**vars(V41) | {"tail": tail}), 16, replayed, given)
+    plan = plan_taps(SimpleNamespace(**vars(V41) | {"sliding_window": tail}), 16, replayed, given)
     assert (plan.draft_window, round(plan.gib * GIB / 2**20), plan.caches) == (draft_window, mib, caches)
 
 
@@ -169,7 +169,7 @@ def test_only_v41_computes_the_end_of_a_hit_again(family, on, window):
 @pytest.mark.parametrize(("tail", "width", "declared"), [(None, 64, None), (512, 64, 512), (None, 0, 128)])
 def test_vllm_learns_of_a_drafter_that_would_read_zeros(tail, width, declared):
     config = SimpleNamespace(model_type="deepseek_v41", sliding_window=128)
-    declare_tail(config, SimpleNamespace(tail=tail, tap_width=width))
+    declare_tail(config, SimpleNamespace(sliding_window=tail, tap_width=width))
     assert config.sliding_window == declared
 
 

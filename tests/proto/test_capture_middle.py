@@ -32,7 +32,7 @@ from dspark_proto.capture import (
     Direction,
     EntryKind,
     Fault,
-    Middle,
+    FaultProxy,
     RuleError,
     TransportKind,
     examine,
@@ -58,7 +58,7 @@ class Bench:
         self.front, self.back = InprocServer(), InprocServer()
         self.now_ns = 0
         self.faults: list[Fault] = []
-        self.middle = Middle(
+        self.middle = FaultProxy(
             self.front,
             self.back.connect,
             [parse_rule(rule) for rule in rules],
@@ -259,7 +259,7 @@ class Live:
     def __init__(self, transport: str, *rules: str, **options: Any) -> None:
         listen, connect = TRANSPORTS[transport]
         self.back = listen()
-        self.middle = Middle(
+        self.middle = FaultProxy(
             listen(), lambda: connect(self.back.endpoint), [parse_rule(rule) for rule in rules], **options
         )
         self.client = connect(self.middle.endpoint)

@@ -7,7 +7,7 @@ from pydantic import ValidationError
 
 from dspark_proto.join import messages as m
 from dspark_proto.join import pairing
-from dspark_proto.join.fields import JoinError, shown
+from dspark_proto.join.fields import JoinError, sanitize_text
 from dspark_proto.join.pairing import Invitation, PairingCode, Party, RefusedError
 from dspark_proto.join.session import STREAMS_MAX, ByeError, JoinSession, farewell, is_hello
 
@@ -69,7 +69,7 @@ def test_a_stranger_s_kilobyte_of_nested_arrays_costs_little():
 
 
 def test_a_text_cannot_steer_a_terminal():
-    assert shown("a\x1b[2J\n\u202eb") == "a [2J  b"
+    assert sanitize_text("a\x1b[2J\n\u202eb") == "a [2J  b"
 
 
 class Ends:
@@ -101,7 +101,7 @@ def test_credit_comes_back_by_quarters_of_the_window(ends):
     stream = ends.host.open(m.DRAFTS)
     for number in range(1, 10):
         ends.host.send(stream, bytes(m.DATA_BYTES_MAX))
-        ends.guest.passed_on(stream, len(ends.carry()[-1].payload))
+        ends.guest.record_consumed(stream, len(ends.carry()[-1].payload))
         ends.carry()
         assert ends.host.room(stream) == m.WINDOW_BYTES - number % 8 * m.DATA_BYTES_MAX
     ends.host.send(stream, b"crosses the CLOSE")

@@ -44,11 +44,11 @@ def any_window(honest, own, message):
 @pytest.mark.parametrize(
     ("planted", "said"),
     [
-        ((messages, "shown", lambda text: text[999]), "exception: in joining: IndexError"),
+        ((messages, "sanitize_text", lambda text: text[999]), "exception: in joining: IndexError"),
         ((pairing, "_proof", lambda *_: bytes(32)), "pairing"),
         ((pairing, "Invitation", partial(pairing.Invitation, tries=9)), "a guess too many"),
         ((session, "STREAMS_MAX", 65), "too many streams"),
-        (wrapped("_of_stream", any_window), "streams or bytes"),
+        (wrapped("_on_stream_message", any_window), "streams or bytes"),
         (wrapped("receive", any_count), "out of sequence"),
         ((task, "WEIGHTS", re.compile(".*")), "names a path"),
     ],

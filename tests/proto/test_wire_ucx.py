@@ -377,12 +377,14 @@ def test_a_worker_that_is_met_and_then_silent_brings_advice_on_the_path(
         monkeypatch.setattr(module, "_SILENCE_S", 600)
         ((name, _),) = send_up(server, client, ping(1))
         assert client.trouble is None
-        assert re.search(f"nothing comes through UCX: .*{words}.*; this end uses \\w+.* on \\w", client.suspicion)
+        assert re.search(
+            f"nothing comes through UCX: .*{words}.*; this end uses \\w+.* on \\w", client.expected_trouble
+        )
         monkeypatch.setattr(module, "_SILENCE_S", 0)
-        assert client.trouble == client.suspicion
+        assert client.trouble == client.expected_trouble
         assert server.send(name, [ping(2)])
         receive_down(server, client, 1)
-        assert (client.trouble, client.suspicion) == (None, None)
+        assert (client.trouble, client.expected_trouble) == (None, None)
 
 
 def test_the_path_names_the_gid_of_the_address_in_its_version(tmp_path: Path) -> None:

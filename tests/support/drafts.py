@@ -53,14 +53,14 @@ class GivenBlocks:
 
 def tamper(monkeypatch, worker, change):
     """From now on the worker sends `change(draft)` in place of each draft's proposal."""
-    honest = worker._chains.sample
+    honest = worker._sampler.sample
 
     def sample(drafts):
         honest(drafts)
         for draft in drafts:
             draft.proposal = change(draft)
 
-    monkeypatch.setattr(worker._chains, "sample", sample)
+    monkeypatch.setattr(worker._sampler, "sample", sample)
 
 
 def lie(monkeypatch, worker):
@@ -78,12 +78,12 @@ def lie(monkeypatch, worker):
 
 def known_text(worker, draft):
     """What a worker's block drafter takes for the text of this draft's request."""
-    return list(worker._chains.drafter._histories[draft.chain.slot].tokens)
+    return list(worker._sampler.drafter._histories[draft.chain.slot].tokens)
 
 
 def passes(worker, monkeypatch):
     """The lengths of the segments of each pass that the worker's model makes from now on."""
-    model, seen = worker._chains.drafter._contexts._model, []
+    model, seen = worker._sampler.drafter._contexts._model, []
     forward = model.forward
 
     def counted(cache, segments, **named):

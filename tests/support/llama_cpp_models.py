@@ -31,11 +31,11 @@ def _hub_home():
 
 def write_qwen(folder):
     """A Qwen3.5 whose MTP head is often right, as a GGUF with all that llama.cpp asks for."""
-    from dspark.random_models.tiny_pair import write_target_with_head
+    from dspark.random_models.tiny_pair import write_target_with_mtp_head
     from tests.dspark.models.gguf_files import vocabulary_with
     from tests.dspark.models.hybrid_files import write_gguf
 
-    directory = write_target_with_head(folder / "qwen")
+    directory = write_target_with_mtp_head(folder / "qwen")
     config = json.loads((directory / "config.json").read_text())["text_config"]
     head = config["head_dim"]
     metadata = {

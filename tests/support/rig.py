@@ -354,7 +354,7 @@ class PoolRig(Rig):
         """Nothing is held by anybody, on either side of any wire: the end of every test."""
         assert sorted(self.engine.core.scheduler.free) == list(range(self.engine.settings.slots))
         assert self.engine.core.rounds.in_flight == []
-        assert self.pool._seats == {}
+        assert self.pool._assignments == {}
         for worker in self.pool._workers:
             check_link_idle(worker.link)
         for wire in self.wires:
@@ -406,7 +406,7 @@ def plain_settings(*sizes: int, **others: object) -> EngineSettings:
 def check_link_idle(link: DraftLink) -> None:
     """No lease, no round, no staging, no slot, and nothing that a link had to survive."""
     assert link.health.failures == 0, link.last_error
-    assert (link._slots.leases, link._slots.by_wire, link._rounds.awaited) == ({}, {}, {})
+    assert (link._slots.leases, link._slots.by_wire_slot, link._rounds.awaited) == ({}, {}, {})
     staging = link._connection.staging
     assert staging is None or all(lease.state.value == "free" for lease in staging.leases)
     if link.up:

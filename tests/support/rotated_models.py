@@ -37,12 +37,12 @@ def write_hybrid(folder, **changed_sizes):
 
     Its three input widths differ, and that of the FFN is more than one task of the pass's rotation stage.
     """
-    from dspark.random_models.tiny_pair import write_target_with_head
+    from dspark.random_models.tiny_pair import write_target_with_mtp_head
     from tests.dspark.models.gguf_files import vocabulary_with
     from tests.dspark.models.hybrid_files import write_gguf
 
     sizes = {"hidden_size": 128, "intermediate_size": 320, "linear_num_value_heads": 6} | changed_sizes
-    directory = write_target_with_head(folder / "qwen", **sizes)
+    directory = write_target_with_mtp_head(folder / "qwen", **sizes)
     head_dim = json.loads((directory / "config.json").read_text())["text_config"]["head_dim"]
     vocabulary = vocabulary_with([f"<|{number}|>" for number in range(31)], "qwen35", None, 256)
     path = write_gguf(

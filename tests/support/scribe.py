@@ -16,7 +16,7 @@ DRAFTS = 3
 class Scribe:
     """`rounds` has the scope, the tokens with the anchor, and the taps that each round began with."""
 
-    stop_below, works_ahead, even_passes = 0.0, False, True
+    stop_below, works_ahead, has_constant_pass_time = 0.0, False, True
 
     def __init__(self, vocab, rounds):
         self.draft_ids, self.rounds = np.arange(vocab, dtype=np.int32), rounds

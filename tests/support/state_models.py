@@ -56,7 +56,7 @@ class Hashing:
     """A row takes one byte. rows: how many it has computed. longest: a pass that gets further runs out of memory."""
 
     def __init__(self, cuts_anywhere=True):
-        sizes = {"max_context": 1 << 20, "even_passes": True, "position_bytes": 1, "rollback": None}
+        sizes = {"max_context": 1 << 20, "has_constant_pass_time": True, "position_bytes": 1, "rollback": None}
         caches = {"copies_prefixes": True, "saves_prefixes": True, "cuts_anywhere": cuts_anywhere}
         self.description = ModelDescription(1, VOCAB, 1, True, **sizes, **caches)
         self.rows, self.longest = 0, 1 << 20

@@ -93,7 +93,7 @@ def test_the_log_passes_above_the_line_and_nothing_is_left_of_it(monkeypatch, is
 
 
 def test_a_pipe_gets_no_line(capsys, monkeypatch):
-    monkeypatch.setattr(live_line, "repeated", lambda act: pytest.fail("a thread was started"))
+    monkeypatch.setattr(live_line, "call_every_second", lambda act: pytest.fail("a thread was started"))
     with live_line.show(lambda: "live"):
         print("log")
     assert capsys.readouterr().out == "log\n"

@@ -20,7 +20,7 @@ from dspark.drafters.register import kind_of
 from dspark.drafters.small_model import on_device as model_drafter
 from dspark.models.engines.on_torch.graphs import StepGraphs
 from dspark.models.shapes import EMBED
-from dspark.random_models.tiny_pair import draft_ids, drafter_config, drafter_weights, write_sibling
+from dspark.random_models.tiny_pair import draft_ids, drafter_config, drafter_weights, write_noisy_copy
 from dspark.sampling.dyadic import RowError
 from dspark.targets.source import open_target
 from dspark_workers.chain import WorkerProposal
@@ -43,7 +43,7 @@ def target(tiny_pair):
 
 @pytest.fixture(scope="module")
 def sibling(tiny_pair, tmp_path_factory):
-    return write_sibling(tmp_path_factory.mktemp("sibling") / "model", tiny_pair.target)
+    return write_noisy_copy(tmp_path_factory.mktemp("sibling") / "model", tiny_pair.target)
 
 
 @pytest.fixture
@@ -67,7 +67,7 @@ def random_network(target, device, slots=5, length=64, tokens=(3, 4, 5), **chang
     weights = drafter_weights(config) | {EMBED: torch.randn(288, 64, generator=torch.Generator().manual_seed(0))}
     network = DrafterNetwork(config, {name: weight.to(device) for name, weight in weights.items()})
     loading = LoadSettings(device, "fp32", slots, length)
-    drafter = blocks.lead(network, config, draft_ids(config).int().numpy(), loading)
+    drafter = blocks.build_drafter(network, config, draft_ids(config).int().numpy(), loading)
     return DraftedRounds(drafter, config, loading, tokens)
 
 
@@ -82,10 +82,10 @@ def test_graphs_of_every_size_draft_what_the_host_drafts(kind, tiny_pair, target
     monkeypatch.setattr(model_drafter, "SHORTEST_SPAN", 64)
     where = tiny_pair.drafter if kind == "dspark" else sibling
     rounds = loaded(where, target, "cuda", slots=7, length=90, stop_below=0.0)
-    assert rounds.sampler.eager_because is None
+    assert rounds.sampler.eager_reason is None
     assert len(rounds.drafter.spans) > 1
-    pinned, proposals = gpu.counts.pinned_allocations, rounds.mixed(4, 10)
-    assert_same(proposals, loaded(where, target, "cpu", slots=7, length=90, stop_below=0.0).mixed(4, 10))
+    pinned, proposals = gpu.counts.pinned_allocations, rounds.draft_random_batches(4, 10)
+    assert_same(proposals, loaded(where, target, "cpu", slots=7, length=90, stop_below=0.0).draft_random_batches(4, 10))
     assert kind != "dspark" or gpu.counts.pinned_allocations == pinned
 
 
@@ -101,7 +101,7 @@ def test_graphs_of_every_size_draft_what_the_host_drafts(kind, tiny_pair, target
 )
 def test_every_form_of_the_network(changes, target, gpu, eager, monkeypatch):
     monkeypatch.setattr(block_steps, "MIN_UPLOAD_TOKENS", 1)  # so that prompts take several uploads
-    assert_same(*(random_network(target, device, **changes).mixed(4, 4) for device in ("cuda", "cpu")))
+    assert_same(*(random_network(target, device, **changes).draft_random_batches(4, 4) for device in ("cuda", "cpu")))
 
 
 def test_repetitions_are_favoured_and_forced_as_on_the_host(target, gpu, eager):
@@ -146,7 +146,7 @@ def test_remembered_answers_are_mixed_in_as_on_the_host(kind, tiny_pair, target,
         text, recall = rounds.drafter.draft_ids[20:25].tolist(), AnswerRecall(AnswerMemory(scopes=1, tokens=64), 288)
         recall.memory.add(1, np.array([START, 3, *text] * 4, np.int32))
         sampler = sampler_for(rounds.drafter, 288, 256, recall)
-        assert device == "cpu" or sampler.eager_because is None
+        assert device == "cpu" or sampler.eager_reason is None
 
         def sample(drafts, sampler=sampler, recall=recall, scope=scope):
             drafts[0].answer = recall.new_answer(scope)
@@ -181,9 +181,11 @@ def test_in_graphs_a_round_is_two_launches_a_position(target, gpu, caplog):
 
 @contextmanager
 def steering(change):
-    honest = DrafterNetwork.steer
+    honest = DrafterNetwork.condition_on_previous
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(DrafterNetwork, "steer", lambda *given: honest(*given[:3], change(given[3]), given[4]))
+        patch.setattr(
+            DrafterNetwork, "condition_on_previous", lambda *given: honest(*given[:3], change(given[3]), given[4])
+        )
         yield
 
 
@@ -204,7 +206,7 @@ def test_a_graph_that_fails_or_differs_is_not_used_and_one_line_says_why(change,
     assert "without CUDA graphs" in line
     assert reason in line
     assert len(rounds.sampler.graphs) == 0
-    assert_same(rounds.mixed(4, 2), random_network(target, "cpu", slots=1).mixed(4, 2))
+    assert_same(rounds.draft_random_batches(4, 2), random_network(target, "cpu", slots=1).draft_random_batches(4, 2))
 
 
 def test_graphs_that_leave_no_memory_give_way_to_the_eager_round(target, gpu, caplog, monkeypatch):
@@ -306,7 +308,7 @@ def test_the_host_cuts_a_chain_from_the_device_only_where_that_tells_of_no_draw(
 @pytest.mark.parametrize("even", [True, False])
 def test_a_device_whose_passes_would_tell_of_their_tokens_draws_nothing(target, sibling, gpu, eager, even):
     rounds = loaded(sibling, target, "cuda", slots=1, stop_below=0.0)
-    rounds.drafter.even_passes = even
+    rounds.drafter.has_constant_pass_time = even
     rounds.open(0, 4)
     [draft] = rounds.draft([(0, 4, SPARSE)])
     assert [len(row) > 1 for row in draft.proposal.rows] == [even] * 4
@@ -333,14 +335,14 @@ def test_a_model_with_another_tokenizer_drafts_on_a_gpu_what_it_drafts_on_the_ho
     target = open_target(str(stranger_pair.target))
     on_device, on_host = (loaded(stranger_pair.drafter, target, device, slots=3) for device in ("cuda", "cpu"))
     assert gpu.memory > 0
-    assert_same(on_device.mixed(3, 4), on_host.mixed(3, 4))
+    assert_same(on_device.draft_random_batches(3, 4), on_host.draft_random_batches(3, 4))
 
 
 def test_who_insists_on_working_ahead_gets_the_hosts_sampler(target, sibling, gpu):
     rounds = loaded(sibling, target, "cuda", slots=2, work_ahead=True)
     assert rounds.drafter.works_ahead
     assert not isinstance(rounds.drafter, DeviceDrafter)
-    assert_same(rounds.mixed(3, 2), loaded(sibling, target, "cpu", slots=2).mixed(3, 2))
+    assert_same(rounds.draft_random_batches(3, 2), loaded(sibling, target, "cpu", slots=2).draft_random_batches(3, 2))
 
 
 @pytest.mark.expensive
@@ -350,10 +352,10 @@ def test_two_ranks_on_devices_draft_what_one_host_drafts(tiny_pair, target, gpu)
         try:
             if group.rank:
                 return dspark_checkpoint.follow(tiny_pair.drafter, target, loading)
-            return loaded(tiny_pair.drafter, target, "cuda", group=group).mixed(4, 6)
+            return loaded(tiny_pair.drafter, target, "cuda", group=group).draft_random_batches(4, 6)
         finally:
             group.close()
 
     with groups_of(2) as groups:
         proposals = on_all(groups, work)[0]
-    assert_same(proposals, loaded(tiny_pair.drafter, target, "cpu").mixed(4, 6))
+    assert_same(proposals, loaded(tiny_pair.drafter, target, "cpu").draft_random_batches(4, 6))

@@ -115,7 +115,7 @@ def test_a_window_holds_its_opening_and_its_end_whatever_portions_they_came_in(w
     state.open(0, 1000)
     while end < 150:
         begin, end = end, end + int(random.choice([1, 1, 2, 5, 30]))
-        first = window.first(end)
+        first = window.first_kept_position(end)
         if window.opening <= begin < first and random.random() < 0.5:
             state.extend(0, 1000 + begin, taps[begin:first, :0])
             begin = first

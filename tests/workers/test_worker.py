@@ -161,8 +161,8 @@ def test_one_failing_request_does_not_cost_the_others(parts: Parts, monkeypatch:
         spark.tell(spark.connection.close(slot))
         spark.open(slot, seed=slot)
         spark.rounds[slot] = 0
-    draw = worker._chains._draw
-    monkeypatch.setattr(worker._chains, "_draw", lambda d, output: 1 / 0 if d.keys.seed == 1 else draw(d, output))
+    draw = worker._sampler._draw
+    monkeypatch.setattr(worker._sampler, "_draw", lambda d, output: 1 / 0 if d.keys.seed == 1 else draw(d, output))
     events = spark.step(0, 1, 2)
     assert drafts(events) == {0: expected[0], 2: expected[2]}
     (failed,) = [e for e in events if isinstance(e, StepFailed)]
@@ -176,7 +176,7 @@ def test_a_failing_batch_is_refused_whole_and_the_worker_goes_on(parts: Parts, m
     for slot in range(2):
         spark.open(slot)
     with monkeypatch.context() as patch:
-        patch.setattr(worker._chains.drafter._contexts, "blocks", lambda *_: 1 / 0)
+        patch.setattr(worker._sampler.drafter._contexts, "blocks", lambda *_: 1 / 0)
         events = spark.step(0, 1)
     assert [type(e) for e in events] == [StepFailed] * 2
     for slot in range(2):
@@ -223,7 +223,7 @@ def test_a_context_far_away_takes_no_memory_for_what_is_missing(parts: Parts) ->
     ids = memoryview(bytes(8))
     spark.tell(*spark.connection.context(0, 2**30, 2, taps, ids).frames)
     (lease,) = worker.peers[spark.name].leases.values()
-    assert worker._chains.drafter._histories[lease.state_slot].tokens.tolist() == [0, 0]
+    assert worker._sampler.drafter._histories[lease.state_slot].tokens.tolist() == [0, 0]
 
 
 def test_another_model_is_rejected_with_the_field(parts: Parts) -> None:
@@ -442,7 +442,7 @@ def test_a_reset_forgets_the_text(parts: Parts) -> None:
     spark.open(0)
     spark.step(0)
     lease = worker.peers[spark.name].leases[0]
-    histories = worker._chains.drafter._histories
+    histories = worker._sampler.drafter._histories
     assert histories[lease.state_slot].tokens[-1] == 7  # the anchor
     assert lease.last_drafts
     spark.tell(spark.connection.reset(0, Cause.ROUND_TIMED_OUT))

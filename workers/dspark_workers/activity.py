@@ -88,5 +88,5 @@ def show_activity(worker: Worker) -> AbstractContextManager[None]:
         link.send(link.ChildEvent.ACTIVITY, values=meter.read())
 
     if os.environ.get(TO_PARENT):
-        return live_line.repeated(tell_parent)
+        return live_line.call_every_second(tell_parent)
     return live_line.show(lambda: meter.read().line())

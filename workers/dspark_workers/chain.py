@@ -27,7 +27,7 @@ from dspark.drafters.kind import MATCH_SUPPORT, DraftChain, DraftOutput, DraftPo
 from dspark.models.segments import Logits
 from dspark.native import step_library
 from dspark.sampling.dense import dense_row
-from dspark.sampling.dyadic import MASS, CertainRows, Int32s, ProposalRow, draw, greedy_row, sparse_row, top_indices
+from dspark.sampling.dyadic import MASS, Int32s, OneHotRows, ProposalRow, draw, greedy_row, sparse_row, top_indices
 from dspark.sampling.philox import Domain, Keys
 from dspark_proto import CONFIDENCE_MAX, SupportPolicy
 
@@ -88,7 +88,7 @@ class ProposalBuilder:
 
     def __post_init__(self) -> None:
         tokens: list[int] = []
-        self.proposal = WorkerProposal(tokens, CertainRows(tokens) if self.chain.policy.certain else [])
+        self.proposal = WorkerProposal(tokens, OneHotRows(tokens) if self.chain.policy.is_one_hot else [])
 
     @property
     def needs_tokens(self) -> bool:
@@ -229,7 +229,7 @@ class ChainSampler:
                 token = row.ids.item(row.counts.argmax())
                 row = None
         draft.add_drawn(token, row, output.confidence_logit, self.drafter.stop_below)
-        if draft.chain.remember:
+        if draft.chain.works_ahead:
             alternatives = _list_alternatives(output.logits, ids, token)
             draft.history.append(DraftedToken(token, row, output.confidence_logit, alternatives))
 
@@ -242,7 +242,7 @@ class ChainSampler:
         drafter = self.drafter
         length = draft.expected_length(confidence_logit, drafter.stop_below)
         is_last_draft = length == draft.drawn + 1
-        if not is_last_draft and not drafter.even_passes:
+        if not is_last_draft and not drafter.has_constant_pass_time:
             return False
         if not is_last_draft and drafter.stop_below and row.counts.max() >= NEARLY_CERTAIN_COUNT:
             return False

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from dspark.drafters.answers.recall import AnswerRecall
 from dspark.drafters.kind import CompiledDrafter
 from dspark.sampling.chain_draws import ChainDraws
-from dspark.sampling.dyadic import CertainRows
+from dspark.sampling.dyadic import OneHotRows
 from dspark.sampling.philox import Domain
 from dspark_proto.limits import DEPTH_MAX
 from dspark_workers.chain import ChainSampler, ProposalBuilder, WorkerProposal
@@ -40,7 +40,7 @@ class CompiledSampler(ChainSampler):
         if (drawn := self._draws.draw(draft_source, chain.tokens[0], shape, temperature, philox_inputs)) is None:
             return False
         tokens, rows, confidences = drawn
-        draft.proposal = WorkerProposal(tokens, CertainRows(tokens) if policy.certain else rows, confidences)
+        draft.proposal = WorkerProposal(tokens, OneHotRows(tokens) if policy.is_one_hot else rows, confidences)
         draft.drawn = len(tokens)
         chain.tokens += tokens
         return True

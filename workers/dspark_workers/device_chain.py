@@ -68,7 +68,7 @@ class DeviceSampler:
     """Samples the drafts of a batch on a GPU.
 
     `max_support` is the largest top-k of a sparse draft distribution. `recall` mixes n-gram matches from earlier
-    answers into the logits, at the cost of a second upload. `eager_because` is the reason why the drafter runs without
+    answers into the logits, at the cost of a second upload. `eager_reason` is the reason why the drafter runs without
     CUDA graphs, or None.
     """
 
@@ -88,12 +88,12 @@ class DeviceSampler:
         if failure := self._capture():
             self.graphs.clear()
             logger.warning("rounds run without CUDA graphs, and more slowly, because %s", failure)
-        elif drafter.eager_because:
-            logger.info("only the draws of a round run in CUDA graphs, because %s", drafter.eager_because)
+        elif drafter.eager_reason:
+            logger.info("only the draws of a round run in CUDA graphs, because %s", drafter.eager_reason)
         else:
             seconds = time.perf_counter() - started_s
             logger.info("rounds run in %d CUDA graphs, checked in %.1f s", len(self.graphs), seconds)
-        self.eager_because = failure or drafter.eager_because
+        self.eager_reason = failure or drafter.eager_reason
 
     def _capture(self) -> str | None:
         """Capture and check all graphs, before any slot is open. Return why they cannot be used, or None."""
@@ -132,7 +132,7 @@ class DeviceSampler:
     def _top_k(self, draft: ProposalBuilder) -> int:
         """Return the number of tokens in this request's draft distributions, where 1 means the argmax."""
         policy = draft.chain.policy
-        if not (policy.ids_only or self._drafter.even_passes):
+        if not (policy.ids_only or self._drafter.has_constant_pass_time):
             return 1  # in `ratio` mode, a pass whose time depends on its token must not follow a draw
         return min(policy.entries or self._vocab_size, self._vocab_size)
 
@@ -210,8 +210,8 @@ class DeviceSampler:
             if self._recall:
                 self._recall.upload(shape.batch)
             for position in range(depth):
-                step = partial(drafter.next if position else self._predict_first, shape)
-                if drafter.eager_because:
+                step = partial(drafter.predict_next if position else self._predict_first, shape)
+                if drafter.eager_reason:
                     step()
                 else:
                     self.graphs.run((position > 0, shape.batch, shape.span), step)
@@ -225,7 +225,7 @@ class DeviceSampler:
         self._buffers.position.zero_()
         if self._recall:
             self._recall.begin()
-        self._drafter.first(shape)
+        self._drafter.predict_first(shape)
 
     def _sample_position(self, shape: GpuRoundShape, results: torch.Tensor) -> None:
         """Sample every request's token at the current position, write the results, and advance the position."""
@@ -241,7 +241,7 @@ class DeviceSampler:
             distribution = []
         else:
             temperatures = records.view(torch.float64)[:, TEMPERATURE_COLUMN]
-            indices, counts = device_rows.rows(logits, temperatures, records[:, TOP_K_COLUMN], shape.width)
+            indices, counts = device_rows.top_k_rows(logits, temperatures, records[:, TOP_K_COLUMN], shape.width)
             drawn_indices = device_rows.draw(
                 indices, counts, records[:, RANDOM_COLUMN:].index_select(1, buffers.position)[:, 0]
             )
@@ -253,7 +253,7 @@ class DeviceSampler:
         tokens = buffers.previous[:batch].copy_(chosen_tokens)  # the next pass reads its inputs from this buffer
         if self._recall:
             self._recall.update_on_path(tokens)
-        has_valid_logits = device_rows.define_rows(logits)
+        has_valid_logits = device_rows.are_valid_rows(logits)
         statuses = has_valid_logits.long().where(forced_tokens < 0, FORCED)
         scalars = torch.stack([tokens, statuses, buffers.confidence_logits[:batch].view(torch.int32).long()], dim=1)
         results.index_copy_(0, buffers.position, torch.cat([scalars, *distribution], dim=1).int()[None])

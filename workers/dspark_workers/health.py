@@ -180,7 +180,7 @@ class _Handler(BaseHTTPRequestHandler):
 
 
 @contextmanager
-def served(health: WorkerHealth, host: str, port: int | None) -> Iterator[None]:
+def serve_health(health: WorkerHealth, host: str, port: int | None) -> Iterator[None]:
     """Serve the endpoints during a `with` block, unless `port` is None. Raises UserError if it cannot be bound."""
     if port is None:
         yield

@@ -83,15 +83,15 @@ class IdleWork:
         return self._ahead == "on" or is_remote_host(peer.host)
 
     def on_reply(self, lease: WorkerLease, draft: ProposalBuilder) -> None:
-        """Start working ahead of the round that was just answered, if the worker has set its `chain.remember`."""
-        if self._sampler and draft.chain.remember and draft.drawn:
+        """Start working ahead of the round that was just answered, if the worker has set its `chain.works_ahead`."""
+        if self._sampler and draft.chain.works_ahead and draft.drawn:
             lease.guesses = begin_guesses(self._sampler, draft, self._cut_rates)
             self._guessing_leases = [*(other for other in self._guessing_leases if other is not lease), lease]
             self._times.record_reply(self.clock_ns())
             if self._times.last_verification_ns >= MIN_VERIFICATION_FOR_PAUSE_NS:
                 self._due_ns = time.monotonic_ns() + PAUSE_AFTER_REPLY_NS
         # A request without drafts may still have a prompt to prefill.
-        self.pending |= draft.chain.remember or not draft.drawn
+        self.pending |= draft.chain.works_ahead or not draft.drawn
 
     def on_step(self, lease: WorkerLease, item: StepItem, draft: ProposalBuilder) -> None:
         """Give a step's `draft` what has been prepared for it. The step's tokens must not be in the context yet."""
@@ -139,7 +139,7 @@ def begin_guesses(sampler: ChainSampler, sent: ProposalBuilder, cut_rates: CutRa
     """Choose the way of working ahead of the round that was `sent`."""
     if can_draw_ahead(sampler.drafter, sent):
         return SampledGuesses(sampler, sent, cut_rates)
-    if sampler.drafter.even_passes and not sent.chain.policy.certain:
+    if sampler.drafter.has_constant_pass_time and not sent.chain.policy.is_one_hot:
         return LogitGuesses(sampler, sent, cut_rates)
     return GreedyGuesses(sampler, sent, cut_rates)
 

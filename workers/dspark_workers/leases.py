@@ -54,7 +54,7 @@ class WorkerLeases:
         lease = peer.leases.get(slot)
         return None if lease is None else lease.state_slot
 
-    def place(self, peer: VerifierPeer, slot: int, context_start: int, start_digest: bytes, now_ns: int) -> None:
+    def open_context(self, peer: VerifierPeer, slot: int, context_start: int, start_digest: bytes, now_ns: int) -> None:
         """Give the lease an empty state slot. If there is none, its steps are refused until the next RESET."""
         lease = peer.leases.get(slot)
         if lease is None:

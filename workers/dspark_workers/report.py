@@ -15,7 +15,7 @@ from dspark.process.access.refusals import (
     PROBE_VOCABULARY,
     ModelNames,
     explain_to_worker,
-    introduced,
+    read_introduced_target,
     remark,
 )
 from dspark.process.output import logs
@@ -114,7 +114,7 @@ class VerifierLog:
                 peer.is_probe |= offered_compatibility.vocab_size == PROBE_VOCABULARY
                 reject_remark = remark(peer.connection.parameters.compatibility, offered_compatibility, self.names)
                 peer_target_identity = offered_compatibility.target_identity
-                target_name = introduced(offered_compatibility)
+                target_name = read_introduced_target(offered_compatibility)
         if target_name:  # after a refusal, a verifier sends another HELLO only to tell its target's name
             if self._target_names.get(peer_target_identity) == target_name:
                 return reject_remark

@@ -46,12 +46,12 @@ from dspark_proto import HelloParameters, LocalProtocolError, spoken_versions
 from dspark_proto.auth import Authentication
 from dspark_proto.limits import DEADLINE_MS_MAX, IN_FLIGHT_MIN
 from dspark_proto.transports import Security, ServerTransport, TransportError, open_server
-from dspark_proto.transports.dialer import hides
+from dspark_proto.transports.dialer import is_unexpectedly_loopback
 from dspark_proto.transports.endpoint import scheme_of
 from dspark_proto.transports.inproc import IN_PROCESS
 from dspark_workers import activity
 from dspark_workers.draft_savings import gains_from_five_bits, gains_from_shortlist
-from dspark_workers.health import WorkerHealth, served
+from dspark_workers.health import WorkerHealth, serve_health
 from dspark_workers.idle_work import WorkAhead
 from dspark_workers.worker import Worker
 
@@ -186,7 +186,7 @@ def _block_size(spec: DrafterSpec, requested_size: int | None) -> int | None:
     if drafts_in_passes(spec):
         drafter_description = "an MTP head" if spec.tap_width else "a draft model"
         if isinstance(spec, GraphSpec):
-            drafter_description = f"llama.cpp's {spec.graph.form.value}"
+            drafter_description = f"llama.cpp's {spec.graph.drafter_type.value}"
         raise UserError(
             f"--draft-block-size {requested_size}: {spec.location} is {drafter_description}, which has no block: "
             "leave it out"
@@ -273,7 +273,7 @@ def build_beside(
     """Build a worker inside a verifier's process, which has already planned the memory and downloaded the files."""
     if settings.draft_shortlist is not None:
         raise UserError(f"--draft-shortlist: {spec.location} {NO_SHORTLIST_MESSAGE}")
-    loading = replace(_make_load_settings(settings, spec), beside=beside)
+    loading = replace(_make_load_settings(settings, spec), colocated_target=beside)
     loading = replace(loading, pool=loading.pool and loading.pool + loading.slots * SPARE_TOKENS_PER_SLOT)
     return _load_worker(settings, target, on_llama_cpp, spec, loading, at_exit)
 
@@ -316,7 +316,7 @@ def _load_worker(
         answers=answers,
     )
     worker.log.names = ModelNames(target.name, spec.location.as_posix())
-    if settings.parent_pid is not None or loading.beside:  # whoever started this worker reports these events
+    if settings.parent_pid is not None or loading.colocated_target:  # whoever started this worker reports these events
         worker.log.routine_level = logging.DEBUG
     return worker
 
@@ -353,7 +353,7 @@ def serve(settings: WorkerSettings, on_ready: Callable[[str], None]) -> None:
 
     health = WorkerHealth(settings.slots, exit_if_restartable)
     with (
-        served(health, settings.http_host, settings.http_port),
+        serve_health(health, settings.http_host, settings.http_port),
         certificates.watch_expiry(settings.security.tls, health.alarms),
         device_health.probe_on_error(settings.device),
         ExitStack() as files,
@@ -409,7 +409,7 @@ def _listen(settings: WorkerSettings) -> ServerTransport:
         raise UserError(f"--listen {settings.endpoint}: {remedy}") from None
     except TransportError as error:
         raise UserError(f"--listen {error}") from None
-    if hides(settings.endpoint, server.endpoint):
+    if is_unexpectedly_loopback(settings.endpoint, server.endpoint):
         logger.warning(
             "--listen %s: on this machine the name is a loopback address, and no other machine can connect: "
             "give the address of a network interface, or 0.0.0.0 for all of them",

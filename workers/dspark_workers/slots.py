@@ -89,7 +89,7 @@ class DraftSlots:
         end = context.end + len(taps)
         if end > LONGEST_TEXT:
             raise ContextError(f"a request has more than {LONGEST_TEXT:,} tokens, and goes on without drafts")
-        start = context.window_start + window.start(end - context.window_start)
+        start = context.window_start + window.count_dropped(end - context.window_start)
         if self._pool_tokens is not None and (growth := end - start - context.peak_tokens) > 0:
             if sum(slot_context.peak_tokens for slot_context in self._contexts) + growth > self._pool_tokens:
                 raise ContextError(
@@ -119,7 +119,7 @@ class DraftSlots:
 
     def _move_window(self, slot: int, start: int) -> None:
         if start > self._contexts[slot].window_start:
-            self._drafter.move(slot, start)
+            self._drafter.slide_window(slot, start)
             self._contexts[slot].window_start = start
 
     def _move_window_with_taps(self, slot: int, start: int, taps: Taps) -> tuple[int, Taps]:

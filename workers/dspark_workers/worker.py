@@ -26,7 +26,7 @@ from dspark.drafters.answers.recall import AnswerRecall
 from dspark.drafters.draft_window import SlidingDraftWindow
 from dspark.drafters.kind import DraftChain, Drafter, DraftPolicy
 from dspark.sampling.dense import pack_dense_rows
-from dspark.sampling.dyadic import CertainRows, ProposalRow, pack_rows
+from dspark.sampling.dyadic import OneHotRows, ProposalRow, pack_rows
 from dspark.sampling.philox import Keys
 from dspark_proto import (
     NO_COMMIT,
@@ -86,8 +86,8 @@ class Worker:
         self.counters = WorkerCounters()
         self.log = VerifierLog(self.counters)
         self.peers: dict[bytes, VerifierPeer] = {}
-        self._chains = sampler_for(drafter, self._vocab_size, parameters.max_support, self._recall)
-        ahead_sampler = self._chains if drafter.works_ahead and type(self._chains) is ChainSampler else None
+        self._sampler = sampler_for(drafter, self._vocab_size, parameters.max_support, self._recall)
+        ahead_sampler = self._sampler if drafter.works_ahead and type(self._sampler) is ChainSampler else None
         self.idle = IdleWork(drafter, ahead_sampler, self.counters, ahead)
         reads_tokens = parameters.compatibility.reads_tokens
         reads_taps = parameters.compatibility.reads_taps
@@ -163,9 +163,9 @@ class Worker:
         if not live_steps:
             return
         for peer, _, draft in live_steps:
-            draft.chain.remember = self.idle.works_ahead_for(peer, self._leases.taken)
+            draft.chain.works_ahead = self.idle.works_ahead_for(peer, self._leases.taken)
         try:
-            self._chains.sample([draft for *_, draft in live_steps])
+            self._sampler.sample([draft for *_, draft in live_steps])
         except Exception:  # every step must be answered, whatever has failed
             for peer, item, _ in live_steps:
                 self._fail(peer, item)
@@ -253,7 +253,7 @@ class Worker:
 
     def _pack(self, rows: Sequence[ProposalRow], support: int) -> tuple[list[int], Buffer, Buffer]:
         """Return the entry counts, token ids and draft probabilities q of a sparse reply."""
-        if support == 1 and type(rows) is CertainRows:
+        if support == 1 and type(rows) is OneHotRows:
             return rows.on_wire()
         depth = len(rows)
         ids = self._reply_ids[: depth * support].reshape(depth, support)
@@ -289,9 +289,9 @@ class Worker:
                 lease = peer.leases[event.slot] = WorkerLease(policy, event.seed, event.choice, event.session)
                 if self._recall and (scope := on_wire.scope_of(event)) is not None:
                     lease.answer = self._recall.new_answer(scope)
-                self._leases.place(peer, event.slot, event.context_start, event.start_digest, now_ns)
+                self._leases.open_context(peer, event.slot, event.context_start, event.start_digest, now_ns)
             case SlotReset():
-                self._leases.place(peer, event.slot, event.context_start, event.start_digest, now_ns)
+                self._leases.open_context(peer, event.slot, event.context_start, event.start_digest, now_ns)
             case SlotCancelled() if event.slot in peer.leases:
                 # The lease stays, and may be reset. Until then, other leases can use its state slot.
                 self._leases.vacate(peer.leases[event.slot])

@@ -68,7 +68,7 @@ class ChatDisplay:
 
     def report_workers(self, engine_facts: Mapping[str, Any]) -> None:
         """Say once why a worker does not draft, and say when it drafts again. `engine_facts` come from /ready."""
-        workers = pool_view.views(engine_facts)
+        workers = pool_view.worker_views(engine_facts)
         # The local drafter is idle by design whenever another machine drafts.
         idle_workers = [view for view in workers if view.is_down or not (view.is_drafting or view.is_own)]
         previously_idle = self._idle_workers

@@ -209,7 +209,7 @@ def _find_server(
 
     A running cluster comes first, then a running server, then whichever ran last.
     """
-    candidates = servers.matching(server_name)
+    candidates = servers.find_servers(server_name)
     if cluster and (cluster.is_alive() or not candidates):
         return None
     if not candidates:
@@ -227,7 +227,7 @@ def _find_named_server(which: str | None, command: str) -> registry.ServerInstan
     """Return the server that `which` names, or None if a cluster is meant."""
     from dspark.hub import short_names
 
-    if which and not which.isdigit() and not (servers.matching(which) or registry.running()):
+    if which and not which.isdigit() and not (servers.find_servers(which) or registry.running()):
         return None  # if the name is wrong, the launcher lists the clusters
     cluster = _find_cluster(which)
     if cluster and which and short_names.is_short(which):
@@ -247,7 +247,7 @@ def status(
     If you name neither and no cluster runs, it shows the server on this machine's port 8000, or else your latest
     `dspark serve`. The exit code is 0 when all is well, else 1.
     """
-    if url or (which and ":" in which and not servers.matching(which)):
+    if url or (which and ":" in which and not servers.find_servers(which)):
         fetch_status = partial(_server_status, url or str(which), show_url=watch)
     elif which and (server := _find_named_server(which, "status")):
         fetch_status = partial(_server_status, server.record.url, show_url=watch or which != server.record.url)
@@ -296,7 +296,7 @@ def _default_url() -> str:
 def _server_status(url: str, *, show_url: bool) -> Status:
     from dspark.app.diagnostics import model_table, pool_table, replica_status
 
-    recorded_servers = servers.matching(url)
+    recorded_servers = servers.find_servers(url)
     ready_server = next(
         (instance for instance in recorded_servers if instance.is_running() and instance.is_ready()), None
     )
@@ -356,7 +356,7 @@ def logs(
 ) -> None:
     """Print the output of a background server, or of a cluster's roles."""
     server = None
-    is_port = role is not None and role.isdigit() and bool(servers.matching(role))
+    is_port = role is not None and role.isdigit() and bool(servers.find_servers(role))
     if role and cluster is None and not is_port and _names_cluster(role):
         cluster, role = role, None
     if cluster is None:
@@ -409,7 +409,7 @@ def stop(
     if model is not None:
         if cluster:
             raise typer.BadParameter("a cluster's models stay loaded: leave out --cluster", param_hint="--model")
-        if not unloading.unload(model, servers.matching(which), api_key):
+        if not unloading.unload(model, servers.find_servers(which), api_key):
             where = f" at {which}" if which else ""
             raise UserError(f"no running server of several models{where} offers {model}: `dspark status` shows them")
         return
@@ -426,7 +426,7 @@ def _may_name_loaded_model(which: str) -> bool:
     """Return whether `which` can mean a model on a multi-model server. Ports, servers and clusters come first."""
     if which.isdigit() or not any(instance.record.has_several_models for instance in registry.running()):
         return False
-    return not any(instance.is_running() for instance in servers.matching(which)) and _find_cluster(which) is None
+    return not any(instance.is_running() for instance in servers.find_servers(which)) and _find_cluster(which) is None
 
 
 def restart(

@@ -77,7 +77,7 @@ def join(
     if memory_gib is not None and not compute:
         raise UserError("--memory-gib limits what --compute offers: give both, or neither")
     logs.start("join")
-    console.outlive_output()
+    console.ignore_write_errors()
     device_source = context.get_parameter_source("device")
     is_device_given = device_source is not None and device_source.name != "DEFAULT"
     options = llama_options.apply_defaults(options, is_device_given, is_worker=True)
@@ -109,7 +109,7 @@ def _choose_host(store: PairingStore, arguments: str, *, lends: bool) -> tuple[H
     hosts = store.pairings("host")
     for host in hosts:
         if host.name == name_or_address:
-            for namesake in filter(host.is_namesake, hosts):
+            for namesake in filter(host.may_be_same_machine, hosts):
                 say(f"if {host.name} has a new key, join {namesake.name} ({namesake.describe_last_seen()})")
             return host, None
 

@@ -117,7 +117,7 @@ def spark(
         groups.follow_verifier(place, model_options, link)
         return
 
-    rank_options = place.share_of(model_options)
+    rank_options = place.options_for_rank(model_options)
     process_setup.prepare(rank_options)
     has_workers = bool(worker or workers_file)
     target = None
@@ -146,7 +146,7 @@ def spark(
             unsupported_option = "--lenders" if lenders else "--worker" if worker else None
             EmbeddingServer(rank_options, place, unsupported_option).serve(endpoint)
             return
-    unused_gpu.mention(rank_options, target.engine)
+    unused_gpu.print_remark(rank_options, target.engine)
     worker_origin = WorkerOrigin.USER if has_workers else WorkerOrigin.NONE
     resolved_model = model_setup.resolve(rank_options, target, speculative, place, worker_origin=worker_origin)
     options = VerifierOptions(
@@ -205,12 +205,12 @@ def worker(
     logs.start(place.name("worker"))
     if parent_pid is not None:
         end_with_parent(parent_pid)
-    options = place.share_of(read_model_options(context, parsed, model, is_worker=True))
+    options = place.options_for_rank(read_model_options(context, parsed, model, is_worker=True))
     if model is None and not binding.is_given(context, "target"):
         options = default_pair.choose_for_worker(options)
     process_setup.prepare(options)
     if parent_pid is None and place.rank == 0:
-        unused_gpu.mention(options)
+        unused_gpu.print_remark(options)
     # Only rank 0 talks to verifiers, so only its host needs the keys.
     rank_link = link if place.rank == 0 else LinkOptions()
     drafter_path = Path(hub.canonical_name(drafter)) if drafter else None  # first, or `Path` would break `https://`

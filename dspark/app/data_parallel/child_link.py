@@ -73,7 +73,7 @@ class ChildLink(HostLink):
         try:
             with _pinned(self._cpus.get(process.role, ())):
                 child = handover.start_child(
-                    command.words,
+                    command.argv,
                     self._files,
                     env=os.environ | command.env | {"PYTHONIOENCODING": "utf-8"},
                     stdin=subprocess.PIPE,

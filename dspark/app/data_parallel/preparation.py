@@ -78,7 +78,7 @@ def prepare(deployment: Deployment) -> PreparedDeployment:
             assert child.process.stdin is not None
             with suppress(BrokenPipeError), child.process.stdin as pipe:
                 pipe.write(deployment.to_json().encode())
-            result = child.wait_ready() or children.exit_like(child)
+            result = child.wait_ready() or children.exit_after_failed_start(child)
             child.wait(children.STOP_TIMEOUT_S)  # so that its memory is free
         finally:
             children.stop(child)
@@ -91,7 +91,7 @@ def prepare(deployment: Deployment) -> PreparedDeployment:
 def _divide_and_download(deployment: Deployment) -> PreparedDeployment:
     place = deployment.place
     threads = choose_threads(deployment)  # before `process_setup.prepare` sets OMP_NUM_THREADS
-    options = place.share_of(deployment.model)
+    options = place.options_for_rank(deployment.model)
     process_setup.prepare(options)
     try:
         target = model_setup.describe(options, place)

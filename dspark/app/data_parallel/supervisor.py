@@ -75,7 +75,7 @@ def serve(
             variable = "XDG_STATE_HOME" if instance else "TMPDIR"
             remedy = f"make room there, or set {variable} to another folder"
             logger.warning("the router's files may not fit into %s (%s): %s", folder.parent, reason, remedy)
-        http = replace(endpoint.http, port=ports.number(endpoint.sockets))
+        http = replace(endpoint.http, port=ports.bound_port(endpoint.sockets))
         layout = local_cluster.lay_out(deployment.model.target, commands, replica_ports, http, deployment.logs, folder)
         cpus = {_name_replica(replica_index): share.cpus for replica_index, share in enumerate(prepared.shares)}
         link = ChildLink(layout.cluster, files, cpus, deployment.place.options.load_deadline_s)
@@ -115,7 +115,7 @@ class ReplicaServer:
             if not self._is_ready:
                 raise SystemExit(128 + self._signals[0])
         elif isinstance(serving_task.exception(), UserError) and failed_children:
-            children.exit_like(failed_children[0])
+            children.exit_after_failed_start(failed_children[0])
         else:
             serving_task.result()
 

@@ -10,13 +10,13 @@ class ReplicaLoad(NamedTuple):
     name: str
     load: Mapping[str, float] | None
     """The field `engine.load` of its /ready route. vLLM has none."""
-    seat: Mapping[str, Any] | None
+    router_status: Mapping[str, Any] | None
     """The router's status of this replica (`BackendStatus`), or None if no router uses it."""
 
 
 def render(replicas: Iterable[ReplicaLoad]) -> str:
     """Return the table, with only the rows and columns that have figures. It may be empty."""
-    rows = [_cells(replica) for replica in replicas if replica.load or replica.seat]
+    rows = [_cells(replica) for replica in replicas if replica.load or replica.router_status]
     if not rows:
         return ""
     titles = list(dict.fromkeys(title for row in rows for title in row))
@@ -30,7 +30,7 @@ def describe_queue(waiting_requests: int) -> str:
 
 def _cells(replica: ReplicaLoad) -> dict[str, object]:
     cells: dict[str, object] = {"REPLICA": replica.name}
-    if router_status := replica.seat:
+    if router_status := replica.router_status:
         cells["ROUTED"] = "yes" if router_status["is_up"] else "no"
         cells["OPEN"] = router_status["open_requests"]
     if load := replica.load:

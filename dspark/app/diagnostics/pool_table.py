@@ -40,13 +40,13 @@ def is_healthy(facts: Mapping[str, Any]) -> bool:
 
     Two things are no fault: a pause of speculation (`drafts_resting`), and a joined machine that has left (`away`).
     """
-    is_down = any(worker.is_down and worker.state != "away" for worker in pool_view.views(facts))
+    is_down = any(worker.is_down and worker.state != "away" for worker in pool_view.worker_views(facts))
     return bool(facts.get("ready", True)) and not is_down and set(facts.get("alarms", ())) <= {"drafts_resting"}
 
 
 def render(facts: Mapping[str, Any]) -> str:
     """Return a row for each worker, a reason for each idle worker, and a line for each alarm and long prefill."""
-    workers = pool_view.views(facts)
+    workers = pool_view.worker_views(facts)
     lines = [worker.why for worker in workers if worker.why]
     errors_shown_above = [worker["last_error"] for worker in facts.get("workers", ())]
     if facts.get("worker_error") not in (None, *errors_shown_above):

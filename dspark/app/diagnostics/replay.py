@@ -130,14 +130,14 @@ def _replay_request(
     link: DraftLink, facts: Mapping[str, Any], session: int, recorded_request: RecordedRequest
 ) -> Iterator[Drafts]:
     """Yield both sides' drafts for each round, while the text continues as it did in vLLM. Raises CheckError."""
-    # The lease holds the worker's slot 0 for a greedy request. `lease.known` counts the tokens committed so far.
+    # The lease holds the worker's slot 0 for a greedy request. `lease.context_end` counts the tokens committed so far.
     taps = np.concatenate(recorded_request.taps)
     lease = DraftLease(0, session, 0, Lane.GREEDY, 1, 0.0, taps, recorded_request.tokens)
     reader = ReplyReader(link, facts["vocab_size"], audit_rate=0)
     link.lease(lease)
     for position, anchor, vllm_drafts in recorded_request.rounds:
-        lease.digest = prefix_digest(recorded_request.tokens[lease.known : position], lease.digest)
-        lease.known = position
+        lease.digest = prefix_digest(recorded_request.tokens[lease.context_end : position], lease.digest)
+        lease.context_end = position
         deadline_s = time.monotonic() + TIMEOUT_S
         link.feed(lease)
         while refusal := link.refusal(lease, ()):

@@ -84,7 +84,8 @@ def render(facts: Mapping[str, Any]) -> str:
         )
         heading += "\nuntil then, a replica that has loaded the new files gets no requests while the others serve"
     loads = [
-        load_table.ReplicaLoad(str(number), replica.get("load"), seat=None) for number, replica in enumerate(replicas)
+        load_table.ReplicaLoad(str(number), replica.get("load"), router_status=None)
+        for number, replica in enumerate(replicas)
     ]
     sections = [heading, load_table.render(loads) + load_table.describe_queue(facts.get("waiting_requests", 0))]
     for number, replica in enumerate(replicas):

@@ -144,7 +144,7 @@ class WorkerProbe:
                 and not has_name(self._address)
             ):
                 break
-        suspicion = getattr(self._client, "suspicion", None)  # some transports guess why a peer is silent
+        suspicion = getattr(self._client, "expected_trouble", None)  # some transports guess why a peer is silent
         raise CheckError(suspicion or self._read_transport_error() or (NO_ANSWER if is_sent else NO_CONNECTION))
 
     def _read_transport_error(self) -> str | None:

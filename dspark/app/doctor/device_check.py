@@ -28,7 +28,7 @@ from dspark.models.engines.on_torch.ragged_attention import RaggedAttention
 from dspark.models.engines.on_torch.staging import DeviceStaging
 from dspark.models.segments import Segment
 from dspark.random_models import random_v4, tiny_experts
-from dspark.random_models.tiny_pair import write_drafter, write_sibling, write_target, write_target_with_head
+from dspark.random_models.tiny_pair import write_drafter, write_noisy_copy, write_target, write_target_with_mtp_head
 from dspark.sampling import device_rows
 from dspark.sampling.dyadic import MASS, draw, sparse_row
 from dspark.targets.loading import load_for_serving
@@ -69,12 +69,12 @@ def check_dspark_drafter(device: str) -> str:
 def check_draft_model(device: str) -> str:
     """Check that a tiny draft model drafts the same on `device` as on the CPU."""
     with _tiny_target() as target:
-        return rounds(target, write_sibling(target.with_name("sibling"), target), device)
+        return rounds(target, write_noisy_copy(target.with_name("sibling"), target), device)
 
 
 def check_mtp_head(device: str) -> str:
     """Check that a tiny MTP head drafts the same on `device` as on the CPU."""
-    with _tiny_target(write_target_with_head) as target:
+    with _tiny_target(write_target_with_mtp_head) as target:
         return rounds(target, Path(mtp.name_of(str(target))), device)
 
 
@@ -115,7 +115,7 @@ def rows(device: str) -> str:
         device_logits, device_temperatures, device_entries, device_draws = (
             torch.tensor(array, device=device) for array in (logits, temperatures, entries, random_draws)
         )
-        sparse_rows = device_rows.rows(device_logits, device_temperatures, device_entries, width)
+        sparse_rows = device_rows.top_k_rows(device_logits, device_temperatures, device_entries, width)
         token_ids, counts, drawn_tokens = (
             tensor.cpu().numpy() for tensor in (*sparse_rows, device_rows.draw(*sparse_rows, device_draws))
         )
@@ -165,9 +165,10 @@ def attention_error(
         token_count = sum(len(segment.tokens) for segment in segments)
         q, k, v = (torch.randn(token_count, n, head_size, generator=random) for n in (heads, kv_heads, kv_heads))
         cpu_output = RaggedAttention(cpu_cache, segments)(0, q, (k, v), sinks)  # 0 is the layer
-        layout = lay_out(cache, segments, None, staging)  # `layout.places` has each token's index on the GPU
-        q, k, v = (tensor.to(device, dtype)[layout.places.argsort()] for tensor in (q, k, v))
-        device_output = layout.attention(0, q, (k, v), None if sinks is None else sinks.to(device))[layout.places].cpu()
+        layout = lay_out(cache, segments, None, staging)  # `new_indices` has each token's index on the GPU
+        q, k, v = (tensor.to(device, dtype)[layout.new_indices.argsort()] for tensor in (q, k, v))
+        device_output = layout.attention(0, q, (k, v), None if sinks is None else sinks.to(device))
+        device_output = device_output[layout.new_indices].cpu()
         token_errors.append((device_output - cpu_output).norm(dim=1) / cpu_output.norm(dim=1))
     return float(torch.cat(token_errors).max()), cache.split_keys.unused_because
 
@@ -256,7 +257,7 @@ def rounds(target: Path, drafter: Path, device: str) -> str:
         # No proposal (chain) ends early, since a CPU does that by another rule than a GPU, which runs all passes.
         settings = LoadSettings(run_device, dtype, slots=5, length=64, stop_below=0.0)
         drafting = DraftedRounds(drafter_kind.load(drafter, outline, settings), spec, settings)
-        proposals_by_run.append(drafting.mixed(min(spec.max_depth, DEPTH), rounds=6))  # varied batches
+        proposals_by_run.append(drafting.draft_random_batches(min(spec.max_depth, DEPTH), rounds=6))
         if run_device != "cpu":
             graph_notes.add(describe_graphs(drafting))
     cpu_proposals, device_proposals, _bf16_proposals = proposals_by_run
@@ -274,5 +275,5 @@ def describe_graphs(drafting: DraftedRounds) -> str:
     """Say whether a drafter's rounds on a GPU run in CUDA graphs."""
     if not isinstance(drafting.sampler, DeviceSampler):
         return "the host draws the tokens"
-    eager_reason = drafting.sampler.eager_because
+    eager_reason = drafting.sampler.eager_reason
     return f"no CUDA graphs, because {eager_reason}" if eager_reason else "in CUDA graphs"

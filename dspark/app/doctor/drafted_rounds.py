@@ -78,7 +78,7 @@ class DraftedRounds:
         self.sampler.sample(builders)
         return builders
 
-    def mixed(self, depth: int, rounds: int) -> list[WorkerProposal]:
+    def draft_random_batches(self, depth: int, rounds: int) -> list[WorkerProposal]:
         """Draft batches of random size, with every policy and depths up to `depth`. Raises a failed draft's error."""
         random = self._random
         proposals = []

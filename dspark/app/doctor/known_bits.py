@@ -93,7 +93,7 @@ def _load(case: KnownBitsCase, instructions: str, positions: int) -> PackedTarge
         dict(quantize.quantized(tensors.items(), case.quantization)),
         max_positions=positions,
         instructions=instructions,
-        narrow=case.has_int8_activations,
+        int8_activations=case.has_int8_activations,
         threads=1,
         kv_bytes=_KV_BYTES[case.kv_format],
         int16_kv=case.kv_format == "int16" and not config.indexer,

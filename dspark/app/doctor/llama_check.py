@@ -51,7 +51,7 @@ def run(gpu: int | None) -> Iterator[tuple[str, bool, str]]:
     # Windows cannot delete a file that is still mapped.
     with tempfile.TemporaryDirectory(prefix="dspark-doctor-", ignore_cleanup_errors=True) as folder:
         file = Path(folder, "tiny.gguf")
-        full_size_model = random_gguf.named("qwen3-30b-a3b", None)
+        full_size_model = random_gguf.published_sizes_of("qwen3-30b-a3b", None)
         tiny_model = replace(
             full_size_model, vocab=1024, tied=True, thinks=False, metadata={**full_size_model.metadata, **SIZES}
         )

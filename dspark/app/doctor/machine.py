@@ -184,10 +184,10 @@ def _check_torch(report: MachineDiagnosis) -> None:
     report.facts |= {
         "torch": torch.__version__,
         "cuda_devices": [torch.cuda.get_device_name(i) for i in range(torch.cuda.device_count())] if has_cuda else [],
-        "decode_kernels": "native" if fp32_products.works() else "torch",
-        "packed_fp32_products": fp32_products.works(),
+        "decode_kernels": "native" if fp32_products.is_available() else "torch",
+        "packed_fp32_products": fp32_products.is_available(),
     }
-    if not fp32_products.works():
+    if not fp32_products.is_available():
         report.findings.append(
             "the native decode kernels are not in use: verifying several tokens costs more, and greedy near-ties can "
             "differ with speculation; install again, and without DSPARK_NATIVE=0"

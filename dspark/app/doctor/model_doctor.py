@@ -49,7 +49,7 @@ def examine(model: str, device: str = "cpu", engine: str = AUTO) -> MachineDiagn
     report = MachineDiagnosis()
     folder = path if path.is_dir() else path.parent
     for file in _list_files_to_check(path):
-        problem = _problem(file)
+        problem = _find_damage(file)
         has_digest = cache_digests.recorded_digest(file) is not None
         intact_verdict = "its digest matches" if has_digest else "readable; no digest is known"
         report.facts[file.relative_to(folder).as_posix()] = "DAMAGED" if problem else intact_verdict
@@ -83,7 +83,7 @@ def _add_engine_choice(report: MachineDiagnosis, path: Path, options: ModelEngin
     A refusal is a finding, unless the files are a drafter and no engine was named.
     """
     if path.is_dir() and not (path / "config.json").is_file():
-        gguf_models = gguf_names.models(sorted(map(str, path.rglob("*.gguf"))))  # a snapshot of a repository of GGUFs
+        gguf_models = gguf_names.list_models(sorted(map(str, path.rglob("*.gguf"))))  # a GGUF repository's snapshot
         path = Path(gguf_models[0]) if gguf_models else path
     try:
         source = open_target(str(path))
@@ -171,7 +171,7 @@ def _list_files_to_check(path: Path) -> list[Path]:
     return sorted(files)
 
 
-def _problem(file: Path) -> str | None:
+def _find_damage(file: Path) -> str | None:
     """Return what is wrong with a file, or None if no damage is found."""
     if not file.is_file():
         return "it is missing"
@@ -181,14 +181,14 @@ def _problem(file: Path) -> str | None:
         return None if cache_digests.matches(file, digest) else "its digest is not the hub's"
     try:
         if file.suffix == ".safetensors":
-            return holes.find_in_checkpoint(safetensors_file.raw(file), has_plain_norms=False) or None
+            return holes.find_in_checkpoint(safetensors_file.map_raw_tensors(file), has_plain_norms=False) or None
         if is_gguf(file) and gguf_files(file.name)[0] == file.name:
             return holes.find_in_gguf(GgufContainer(file)) or None
         if file.name == PHRASES:
             phrases.read(file.parent, VOCAB_MAX)
         elif file.name == "tokenizer.json":
             stored_tokenizer(file.parent)
-        elif file.name in hub.DESCRIPTIONS and file.suffix == ".json":
+        elif file.name in hub.METADATA_FILES and file.suffix == ".json":
             read_json(file)
     except UserError as error:
         return str(error).removeprefix(f"{file} ").rpartition(": ")[0] or str(error)  # without path and remedy

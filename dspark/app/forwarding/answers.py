@@ -5,7 +5,7 @@ from starlette.types import Send
 
 from dspark.app.forwarding.exchange import ForwardedExchange
 from dspark_spark.requests.errors import ANTHROPIC_PATH, JSON_TYPE, ApiError
-from dspark_spark.requests.paths import plain_path
+from dspark_spark.requests.paths import normalize_path
 
 _END_OF_EVENT = b"\n\n"
 
@@ -42,7 +42,7 @@ async def pass_on(exchange: ForwardedExchange, send: Send, path: str, error: Api
 def format_error_event(path: str, error: ApiError) -> bytes:
     """Return the last event of a failed stream, without which many clients would take it for complete."""
     fields = error.body.error
-    route = plain_path(path)
+    route = normalize_path(path)
     if route.endswith(ANTHROPIC_PATH):
         return b"event: error\n" + _format_data(error.anthropic_body)
     if route.endswith("/responses"):  # the API documents the flat fields, while OpenAI's client looks for `error`

@@ -68,7 +68,7 @@ def start_in_background(arguments: Sequence[str], files: Mapping[str, SettingsFi
                     f"dspark: the server cannot write to {folder.parent} ({reason}): "
                     "make room there, or set XDG_STATE_HOME to another folder"
                 )
-            exit_like(server)
+            exit_after_failed_start(server)
     except BaseException:
         stop(server)
         if not (folder / registry.RECORD_FILE).exists():  # no later command would find or remove the folder
@@ -110,13 +110,13 @@ def private_server(
         try:
             server.on_end = explain_hang
             meanwhile()
-            ready_message = server.wait_ready() or exit_like(server)
+            ready_message = server.wait_ready() or exit_after_failed_start(server)
             yield ServerAccess(ready_message["url"], api_key, lambda: server.has_ended)
         finally:
             stop(server)
 
 
-def exit_like(server: Child) -> NoReturn:
+def exit_after_failed_start(server: Child) -> NoReturn:
     """Exit with the status of a server that has failed to start. Unless it has crashed, it has already said why."""
     crash = server.describe_crash()
     status = server.process.returncode

@@ -24,9 +24,9 @@ CLEAN_UP_TIMEOUT_S = 60.0
 """The longest wait for a server to end, beyond the --shutdown-timeout that it gives its running requests."""
 
 
-def matching(server_name: str | None) -> list[ServerInstance]:
+def find_servers(server_name: str | None) -> list[ServerInstance]:
     """Return the known servers with this port, URL or model, the oldest first. None matches all of them."""
-    instances = registry.known()
+    instances = registry.list_recorded_servers()
     if server_name is None:
         return instances
     address = re.sub(r"^http://|(/v1)?/?$", "", server_name).replace("localhost", "127.0.0.1")
@@ -76,7 +76,7 @@ def choose(candidates: Sequence[ServerInstance], command: str) -> ServerInstance
 def show_log(instance: ServerInstance, *, follow: bool, last_lines: int | None, previous: bool) -> None:
     """Print a background server's log, or with `previous` the log of its predecessor on that port."""
     if previous:
-        same_port = matching(str(instance.record.port))
+        same_port = find_servers(str(instance.record.port))
         earlier_servers = [other for other in same_port if other.folder < instance.folder and other.log.exists()]
         if not earlier_servers:
             raise UserError(f"--previous: no earlier server on port {instance.record.port} has left a log")

@@ -33,7 +33,7 @@ _waiting_workers: list[tuple[Child, Mapping[str, str]]] = []
 """The waiting worker, if there is one, with its environment."""
 
 
-def begin() -> None:
+def begin_server() -> None:
     """Start a waiting server for `dspark run`, unless a server already runs that may answer instead.
 
     On Windows, a child may start only after `system.prepare_process`, which comes too late for this.

@@ -49,7 +49,7 @@ def registered(record: registry.InstanceRecord, background_folder: Path | None) 
                 _rotate_log(folder / registry.LOG_FILE)
 
     try:
-        with live_line.repeated(poll):
+        with live_line.call_every_second(poll):
             yield mark_ready
     finally:
         if background_folder is None:

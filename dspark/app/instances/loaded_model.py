@@ -59,7 +59,7 @@ def stamp_model_files(path: Path, target: str = "") -> dict[str, _Stamp | None]:
     from dspark.models.files.weight_files import gguf_files, visible_files
 
     if path.is_dir():
-        names = [*hub.DESCRIPTIONS, *(file.name for file in visible_files(path, "*.safetensors"))]
+        names = [*hub.METADATA_FILES, *(file.name for file in visible_files(path, "*.safetensors"))]
         return {name: _stamp(path / name) for name in names}
     stamps = {name: _stamp(path.with_name(name)) for name in gguf_files(path.name)}
     if path.parent.name == "blobs" and (manifest := ollama.find_manifest_file(target)):

@@ -132,7 +132,7 @@ def canonical_name(model: str) -> str:
     return os.path.realpath(path) if os.path.exists(path) else hub.canonical_name(model)
 
 
-def known() -> list[ServerInstance]:
+def list_recorded_servers() -> list[ServerInstance]:
     """Return all servers that have a record, the oldest first."""
     try:
         folders = sorted(_servers_root().iterdir())
@@ -150,7 +150,7 @@ def known() -> list[ServerInstance]:
 
 def running() -> list[ServerInstance]:
     """Return the servers that are starting or serving, the oldest first."""
-    return [instance for instance in known() if instance.is_running()]
+    return [instance for instance in list_recorded_servers() if instance.is_running()]
 
 
 def find_this_server() -> ServerInstance | None:
@@ -167,7 +167,7 @@ def mark_embedding_server() -> None:
 
 def create_folder() -> Path:
     """Create the folder of a new server, and remove old folders. Raises OSError, or RuntimeError without a home."""
-    ended_servers = [instance for instance in known() if not instance.is_locked()]
+    ended_servers = [instance for instance in list_recorded_servers() if not instance.is_locked()]
     servers_to_keep = [instance for instance in ended_servers if instance.log.exists()][-KEPT_LOGS:]
     for instance in ended_servers:
         if instance not in servers_to_keep:

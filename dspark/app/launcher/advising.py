@@ -19,7 +19,7 @@ class AdvisedRunner(Protocol):
 
     replica: ReplicaSpec
     backend_id: int | None  # None if it is not behind the router
-    listed: bool  # whether it is offered new requests
+    is_listed: bool  # whether it is offered new requests
     objection: str  # why it is inconsistent with the other replicas, or ""
     engine: dict[str, Any]  # what its /ready route reports
     admitted_profile: ReplicaProfile | None  # its settings when the router last admitted it
@@ -47,7 +47,7 @@ def advise(
 def list_serving[AnyRunner: AdvisedRunner](runners: Iterable[AnyRunner]) -> list[AnyRunner]:
     """Return the replicas that get the router's requests, or are about to."""
     behind_router = [runner for runner in runners if runner.backend_id is not None]
-    return [runner for runner in behind_router if runner.is_serving and runner.listed and not runner.objection]
+    return [runner for runner in behind_router if runner.is_serving and runner.is_listed and not runner.objection]
 
 
 def _has_same_deciding_options(service: ServiceSpec, cluster: ClusterSpec) -> bool:

@@ -15,7 +15,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from graphlib import CycleError, TopologicalSorter
 
-from dspark.app.launcher.cluster import NO_MOVES, ROUTER, SPARK, VLLM, ClusterSpec, ReplicaSpec
+from dspark.app.launcher.cluster import NO_MOVE_STREAMS_FLAG, ROUTER, SPARK, VLLM, ClusterSpec, ReplicaSpec
 from dspark.app.launcher.replica_runner import ReplicaRunner
 from dspark.app.launcher.role_commands import ClusterLayout
 from dspark.errors import UserError
@@ -280,7 +280,8 @@ def _list_startup_settings(cluster: ClusterSpec, replica: ReplicaSpec) -> dict[s
     settings["env"] = [{**service.env, **host.env} for host in hosts]
     if service.kind == ROUTER:
         settings.pop("no_move_streams", None)
-        return settings | {"move_streams": NO_MOVES not in service.options, "stop_s": cluster.deadlines.stop_s}
+        moves_streams = NO_MOVE_STREAMS_FLAG not in service.options
+        return settings | {"move_streams": moves_streams, "stop_s": cluster.deadlines.stop_s}
     settings |= {
         "engine": (service.kind, service.option("--engine")),
         "target": [host.target or service.option("--target") for host in hosts],

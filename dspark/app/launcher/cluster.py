@@ -31,7 +31,7 @@ LINK_PROTECTIONS = frozenset(("--secret-file", "--curve-secret-key", "--tls-key"
 """The options of which any one encrypts the connections between verifiers and workers."""
 GENERATED = "GENERATED-KEYS"
 """A placeholder for the folder of generated keys, which differs from host to host."""
-NO_MOVES = "--no-move-streams"  # the router's option for `move_streams: false`
+NO_MOVE_STREAMS_FLAG = "--no-move-streams"  # the router's option for `move_streams: false`
 REREAD_KEY_FILES = ("--api-key-file", "--curve-clients")
 """The key files that roles reread when they change. They must not be copied, or a revoked key would stay valid."""
 
@@ -114,7 +114,7 @@ class ServiceSpec:
         return dict(json.loads(self.option("--speculative-config") or "{}"))
 
     @property
-    def original(self) -> str | None:
+    def original_target(self) -> str | None:
         """The model that the workers draft for, if vLLM serves another copy of it, such as a quantised one."""
         return (self.speculative.get("speculator_options") or {}).get("target") if self.kind == VLLM else None
 
@@ -348,7 +348,7 @@ class ClusterSpec:
 
     def drafted_target(self, service: ServiceSpec, host: str) -> str:
         """The target as its workers know it. vLLM may serve a requantised copy, with a drafter dspark cannot read."""
-        return service.original or self.target(service, host)
+        return service.original_target or self.target(service, host)
 
     def drafters(self, service: ServiceSpec) -> list[str]:
         """The named drafters that a service reads. A verifier needs the digests of its workers' drafters."""

@@ -35,7 +35,7 @@ from dspark.app.launcher.cluster import (
     RestartLimit,
     ServiceSpec,
 )
-from dspark.app.launcher.file_section import FileSection, checked_listen_host, checked_name, written
+from dspark.app.launcher.file_section import FileSection, checked_listen_host, checked_name, read_raw_text
 from dspark.app.launcher.role_options import RoleOptions
 from dspark.app.options import config_file
 from dspark.errors import UserError
@@ -89,7 +89,7 @@ def default_name(path: Path) -> str:
 def read_name(path: Path) -> str | None:
     """Return the `name` that a cluster file gives, if any. Raises UserError."""
     name_value = FileSection(config_file.read(path, "cluster file")).take("name")
-    return checked_name(written(name_value), name_value) if name_value else None
+    return checked_name(read_raw_text(name_value), name_value) if name_value else None
 
 
 class _ClusterFileReader:
@@ -146,7 +146,7 @@ class _ClusterFileReader:
         """Read and validate the whole file. Raises UserError."""
         top = self._top_section
         name_value = top.take("name")
-        name = checked_name(written(name_value), name_value) if name_value else default_name(self._path)
+        name = checked_name(read_raw_text(name_value), name_value) if name_value else default_name(self._path)
         network = self._read_network()
         slurm = self._read_slurm_options()
         kubernetes = self._read_kubernetes()
@@ -209,7 +209,7 @@ class _ClusterFileReader:
         if ROUTER in services:
             clashing_section = (self._group_sections | self._pool_sections)[ROUTER]
             raise clashing_section.value.error("the router has this name: choose another")
-        self._pods[ROUTER] = json.loads(written(section.section("pod").value))
+        self._pods[ROUTER] = json.loads(read_raw_text(section.section("pod").value))
         groups = [services[name] for name in self._routed_groups]
         listen = checked_listen_host(self._top_section.rest["host"]) if "host" in self._top_section.rest else None
         return router_section.read_service(section, groups, self._host_sections, listen, self._env, self._backend)
@@ -226,9 +226,9 @@ class _ClusterFileReader:
         for key, value in fields.items():
             if key in ("nodes", "ntasks", "ntasks_per_node", "output", "error"):
                 raise value.error("the launcher sets this option: delete the line")
-            if not key.isidentifier() or "\n" in written(value):
+            if not key.isidentifier() or "\n" in read_raw_text(value):
                 raise value.error("give a long option of sbatch and its value, on one line")
-        return {key.replace("_", "-"): written(value) for key, value in fields.items()}
+        return {key.replace("_", "-"): read_raw_text(value) for key, value in fields.items()}
 
     def _read_kubernetes(self) -> KubernetesSettings:
         section = self._top_section.section("kubernetes")
@@ -355,7 +355,7 @@ class _ClusterFileReader:
         ports = {key: section.number(key, port, 0, highest_port) for key, port in (ports | {"master_port": 0}).items()}
         env = self._env | section.environment()
         pod = section.section("pod").value
-        self._pods[name] = json.loads(written(pod))
+        self._pods[name] = json.loads(read_raw_text(pod))
         section.finish(self._options[kind].by_key, self._options[kind].hint)
         shared_keys = self._top_section.rest | self._secrets.rest
         options, self._option_sources[name] = self._options[kind].read(shared_keys, section.rest)

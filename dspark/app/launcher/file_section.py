@@ -31,7 +31,7 @@ _EXAMPLES = {
 """An example field for each section, or for its named entries, which error messages show."""
 
 
-def written(value: ConfigValue) -> str:
+def read_raw_text(value: ConfigValue) -> str:
     """Return a value's text as written. `~/` is not expanded, since it means the home on the host that uses it."""
     if value.is_empty:
         raise value.error("it has no value: give one, or delete the line")
@@ -47,14 +47,14 @@ def checked_name(name: str, where: ConfigValue) -> str:
 
 def checked_listen_host(value: ConfigValue) -> str:
     """Return the value of a key `host`, which goes into commands and the router's configuration. Raises UserError."""
-    host = written(value)
+    host = read_raw_text(value)
     if not _LISTEN_HOST.fullmatch(host):
         raise value.error(f"{host!r} is no host to listen on: give an IP address or a host name, such as 0.0.0.0")
     return host
 
 
 def _single_line(value: ConfigValue) -> str:
-    text = written(value)
+    text = read_raw_text(value)
     if _CONTROL_CHARACTER.search(text):
         raise value.error(f"{text!r} has a line break or another control character: give plain text on one line")
     return text
@@ -102,7 +102,7 @@ class FileSection:
     def texts(self, key: str) -> tuple[str, ...] | None:
         """Take a key whose value is a list of texts."""
         value = self.take(key)
-        return None if value is None else tuple(written(item) for item in value.items())
+        return None if value is None else tuple(read_raw_text(item) for item in value.items())
 
     def choice(self, key: str, choices: Sequence[str]) -> str:
         """Return which of `choices` the key names, ignoring case. The first choice is the default."""
@@ -143,7 +143,7 @@ class FileSection:
                 raise field.error("a variable's name has letters, digits and underscores")
             if _SECRET_VARIABLE.search(name):
                 raise field.error("a secret's value would show in manifests: name a file, as HF_TOKEN_PATH does")
-        return {name: written(field) for name, field in fields.items()}
+        return {name: read_raw_text(field) for name, field in fields.items()}
 
     def fill[Fields: DataclassInstance](self, defaults: Fields) -> Fields:
         """Return `defaults`, a dataclass of numbers and strings, with the section's values. Refuse any other key."""
@@ -161,6 +161,6 @@ class FileSection:
         for key, value in self.rest.items():
             if key not in other_valid_keys:
                 known_keys = list(dict.fromkeys([*self._asked_keys, *other_valid_keys]))
-                similar_flag = aliases.similar(key, [aliases.as_flag(name) for name in known_keys])
+                similar_flag = aliases.find_similar_flag(key, [aliases.as_flag(name) for name in known_keys])
                 guess = similar_flag and f"did you mean {aliases.as_key(similar_flag)}?"
                 raise value.error(hint(key) or f"no such key here: {guess or 'use ' + ', '.join(known_keys)}")

@@ -159,7 +159,7 @@ class HostLink:
     async def start(self, process: RoleProcess, command: RoleCommand) -> None:
         """Have the agent start a role's process, and set its `pid`. Raises UserError."""
         self._processes[process.number] = process
-        process.pid = await self.call("start", number=process.number, words=command.words, env=command.env)
+        process.pid = await self.call("start", number=process.number, words=command.argv, env=command.env)
 
     async def _send_heartbeats(self) -> None:
         with suppress(UserError):

@@ -101,7 +101,7 @@ def inspect(services: dict[str, Facts], salt: str, gpus: bool, router: Facts | N
         "gpus": len(visible_gpus),
         "visible": visible_gpus,
         "cards": nvidia.list_gpus() if gpus else [],
-        "services": {name: _service(questions, salt) for name, questions in services.items()},
+        "services": {name: _inspect_service(questions, salt) for name, questions in services.items()},
     }
 
 
@@ -144,7 +144,7 @@ _SEPARATE_QUESTIONS: dict[str, Callable[..., Facts]] = {"ucx": _check_ucx, "ram"
 """The questions that are asked alone, in place of an inspection of the whole host."""
 
 
-def _service(questions: Facts, salt: str) -> Facts:
+def _inspect_service(questions: Facts, salt: str) -> Facts:
     """Answer the questions about one service: the facts of its target, drafters and keys, or their errors."""
     keys = {
         flag: _facts_or_error(_inspect_key_file, flag, path, salt, questions["kind"])
@@ -152,10 +152,9 @@ def _service(questions: Facts, salt: str) -> Facts:
     }
     if questions["kind"] == LENDER:
         return {"drafters": {}, "keys": keys, "options": _facts_or_error(_check_rpc_support)}
-    target = _facts_or_error(
-        _target, questions["target"], questions["kind"], questions["ranks"], questions["whole"], questions["demands"]
-    )
-    drafters = _drafters(questions)
+    target_arguments = [questions[key] for key in ("target", "kind", "ranks", "whole", "demands")]
+    target = _facts_or_error(_inspect_target, *target_arguments)
+    drafters = _inspect_drafters(questions)
     facts = {"target": target, "drafters": drafters, "keys": keys}
     if not any("error" in result for result in (target, *drafters.values())):
         facts["options"] = _facts_or_error(_check_options, questions, drafters)
@@ -202,7 +201,7 @@ def _check_options(questions: Facts, drafters: dict[str, Facts]) -> Facts:
 
 
 def _drafter_name(key: str, questions: Facts) -> str:
-    """Return the name by which the role opens the drafter that `_drafters` reports under `key`."""
+    """Return the name by which the role opens the drafter that `_inspect_drafters` reports under `key`."""
     if key not in questions["drafters"]:
         return _default_drafter(questions)
     return mtp.name_of(questions["target"]) if key == mtp.METHOD else key
@@ -246,7 +245,9 @@ def _list_interfaces() -> dict[str, str]:
     }
 
 
-def _target(name: str, kind: str, ranks: int, digests_whole_files: bool, requirements: Facts | None = None) -> Facts:
+def _inspect_target(
+    name: str, kind: str, ranks: int, digests_whole_files: bool, requirements: Facts | None = None
+) -> Facts:
     """Return the digests and weight sizes of a service's target, which a dspark verifier downloads first.
 
     `kind` is the kind of service. `digests_whole_files` is --digest-whole-files. `requirements` has the fields of
@@ -314,7 +315,7 @@ def _bytes_on_gpu(directory: Path) -> int:
     return size_bytes // 2 if is_fp32 and "quantization_config" not in config else size_bytes
 
 
-def _drafters(questions: Facts) -> dict[str, Facts]:
+def _inspect_drafters(questions: Facts) -> dict[str, Facts]:
     """Return the facts of each drafter by its name."""
     facts_by_name = {name: _facts_or_error(_inspect_drafter, name, questions) for name in questions["drafters"]}
     if not questions.get("chooses"):

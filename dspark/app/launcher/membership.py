@@ -16,7 +16,7 @@ from contextlib import suppress
 from typing import Any
 
 from dspark.app.launcher import consistency
-from dspark.app.launcher.cluster import NO_MOVES, SPARK
+from dspark.app.launcher.cluster import NO_MOVE_STREAMS_FLAG, SPARK
 from dspark.app.launcher.replica_runner import ClusterContext, ReplicaRunner, admit
 from dspark.app.launcher.router_runner import find_routers
 from dspark.app.launcher.state import POLL_S
@@ -28,7 +28,7 @@ IN_FLIGHT_S = 0.5
 """How long to wait for the router's last requests to reach a group, before the group closes its port."""
 EXPLAIN_AFTER_S = 8.0
 """The time after which a rollout says why a group has not taken a worker yet."""
-OTHER_TAPS = "it taps target layers"
+OTHER_TAPS_ERROR = "it taps target layers"
 """Part of a verifier's error for a drafter that reads other hidden states (*taps*), and so needs a restart."""
 
 
@@ -43,7 +43,7 @@ async def enter_service(
     admit(shared, runner, outdated, despite_objection=may_differ)
     if runner.objection:  # it is inconsistent with the other replicas
         raise UserError(runner.objection)
-    runner.listed = True
+    runner.is_listed = True
     if runner.backend_id is not None:
         for router in find_routers(shared):
             await router.wait_until_used(runner)
@@ -54,7 +54,7 @@ async def leave_service(
     shared: ClusterContext, runner: ReplicaRunner, outdated: Collection[ReplicaRunner] = ()
 ) -> None:
     """Withdraw a replica, let it finish its requests within `stop_s`, and stop it. Raises UserError."""
-    runner.listed = False
+    runner.is_listed = False
     await _update_workers_files(shared, runner, outdated)
     stop_s = runner.layout.cluster.deadlines.stop_s
     # Keep an earlier start of the drain, in case `dspark stop` has interrupted a rollout's drain.
@@ -105,7 +105,7 @@ def groups_of(shared: ClusterContext, pool: str) -> list[ReplicaRunner]:
 def _can_move_streams(shared: ClusterContext, group: ReplicaRunner) -> bool:
     """Return whether a router moves streams, and has a replica that computes the same logits to continue them on."""
     serving_routers = [router for router in find_routers(shared) if router.is_serving]
-    has_moving_router = any(NO_MOVES not in router.replica.service.options for router in serving_routers)
+    has_moving_router = any(NO_MOVE_STREAMS_FLAG not in router.replica.service.options for router in serving_routers)
     if not has_moving_router or group.backend_id is None or group.admitted_profile is None:
         return False
     peers = [runner for runner in shared.runners if runner.is_routed and runner.state == "running"]
@@ -129,7 +129,7 @@ async def _update_workers_files(
     for group in groups:
         if group in outdated:
             continue
-        if worker.listed:
+        if worker.is_listed:
             await _wait_until_worker_is_used(shared, group, worker, deadline)
             continue
         # A worker that has not drained in time is stopped all the same, since that costs only drafts.
@@ -145,7 +145,7 @@ async def _wait_until_worker_is_used(
     while "workers" in group.engine and (worker_report := _find_worker_report(group, worker)).get("state") != "up":
         why = worker_report.get("last_error") or group.engine.get("worker_error") or "no answer"
         service_name = group.replica.service.name
-        if OTHER_TAPS in why:
+        if OTHER_TAPS_ERROR in why:
             why += f". To replace the group {service_name} too, give it the new `drafter` as well"
         elif worker_report.get("state") == "refused":
             # A verifier keeps the target and the draft model that it started with.

@@ -234,7 +234,7 @@ class Preflight:
                 names.append((host, escape_line(" ".join(found_offer.names))))
             facts = self._target_facts(replica.service, host)
             offer = offers.RouterOffer.of(self._cluster, replica)
-            model = replica.service.original or offer.target
+            model = replica.service.original_target or offer.target
             if "weights_digest" in facts:
                 digests.setdefault((_FULL_DIGEST_TITLE, model), []).append((host, facts["weights_digest"][-12:]))
             if "digest" in facts:  # the only digest if vLLM has yet to download its weights

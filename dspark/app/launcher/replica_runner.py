@@ -72,7 +72,7 @@ class ClusterContext:
         """Add the secret to the environment of a router or a verifier, even if the verifier has no router yet."""
         if replica.service.kind not in (SPARK, ROUTER):
             return command
-        return RoleCommand(command.words, command.env | {router_protocol.SECRET_VARIABLE: self.router_secret})
+        return RoleCommand(command.argv, command.env | {router_protocol.SECRET_VARIABLE: self.router_secret})
 
 
 class ReplicaRunner:
@@ -106,9 +106,9 @@ class ReplicaRunner:
         self.objection = ""
         self.withdrawn_s: float | None = None
         self.state = "starting"
-        self.why = ""
+        self.failure_reason = ""
         self.restarts = 0
-        self.listed = True
+        self.is_listed = True
         self.engine: dict[str, Any] = {}
         self._shared = shared
         self._rank_0_link = shared.links[replica.ranks[0]]
@@ -138,7 +138,7 @@ class ReplicaRunner:
     @property
     def is_routed(self) -> bool:
         """Whether the router is to send it new requests."""
-        return self.backend_id is not None and self.listed and self.is_admitted
+        return self.backend_id is not None and self.is_listed and self.is_admitted
 
     @property
     def profile(self) -> ReplicaProfile:
@@ -171,7 +171,7 @@ class ReplicaRunner:
         return {
             "service": self.replica.service.name,
             "state": "unknown" if is_unknown else self.state,
-            "why": self.why,
+            "why": self.failure_reason,
             "restarts": self.restarts,
             "address": self.address,
             "url": self.layout.url(self.replica),
@@ -192,7 +192,7 @@ class ReplicaRunner:
             await self._attempt()
         except UserError as error:
             self.state = "failed"
-            self.why = str(error)
+            self.failure_reason = str(error)
             with suppress(UserError):
                 await self._stop_processes(grace_s=0)
             raise
@@ -235,7 +235,7 @@ class ReplicaRunner:
         """
         group = self.replica
         pool_workers = [runner for runner in self._shared.runners if runner.replica.service.name in self.pools]
-        listed_workers = [worker for worker in pool_workers if worker.listed]
+        listed_workers = [worker for worker in pool_workers if worker.is_listed]
         workers = {worker.address: worker.replica.service for worker in listed_workers}
         if self._is_loading:
             expected_drafters = [None, *self.started_for_drafters]
@@ -277,7 +277,7 @@ class ReplicaRunner:
     def _command(self, rank: int) -> RoleCommand:
         command = self.layout.command(self.replica, rank)
         advice = self._first_advice or advising.advise(self, self._shared.runners)
-        advised_command = RoleCommand(command.words, advice.as_variables() | command.env)
+        advised_command = RoleCommand(command.argv, advice.as_variables() | command.env)
         return self._shared.with_router_secret(advised_command, self.replica)
 
     async def _while_alive(self, work: Coroutine[Any, Any, None]) -> None:
@@ -371,8 +371,8 @@ class ReplicaRunner:
                 await self._while_alive(self._watch())
             except UserError as error:
                 self.state = "restarting"
-                self.why = str(error)
-            say(self.why)
+                self.failure_reason = str(error)
+            say(self.failure_reason)
             await self._stop_remaining_ranks()
             is_down = True
             delay_s = failures.record(self._restart_policy, time.monotonic())
@@ -407,7 +407,7 @@ class ReplicaRunner:
                     break
                 except UserError as error:
                     self.state = "waiting"
-                    self.why = f"host {host}: {error}"
+                    self.failure_reason = f"host {host}: {error}"
                     await asyncio.sleep(RECONNECT_S)
 
     async def _stop_processes(self, grace_s: float) -> None:

@@ -68,7 +68,8 @@ def count_weight_bytes(replica: ReplicaSpec, service_facts: Facts) -> float:
     service = replica.service
     if service.kind == LENDER or service.is_spread:  # layers are divided only at start-up
         return 0
-    if service.original or any(word == "-q" or "quantization" in word or "offload" in word for word in service.args):
+    is_resized = any(word == "-q" or "quantization" in word or "offload" in word for word in service.args)
+    if service.original_target or is_resized:
         return 0  # vLLM keeps less on the GPU than the inspected files hold
     files = service_facts["drafters"].values() if service.kind == WORKER else [service_facts["target"]]
     if service.on_gpu:

@@ -63,7 +63,7 @@ class HostSite:
 class RoleCommand:
     """A role's command line, and the variables to add to its environment."""
 
-    words: list[str]
+    argv: list[str]
     env: dict[str, str]
 
 

@@ -14,7 +14,7 @@ from typing import Any
 import typer
 
 from dspark.app.launcher.cluster import KEY_FILES, LENDER, PLUGIN_FIELDS, SPARK, VLLM, WORKER, is_prompt_lookup
-from dspark.app.launcher.file_section import checked_listen_host, written
+from dspark.app.launcher.file_section import checked_listen_host, read_raw_text
 from dspark.app.options import aliases, command_line
 from dspark.app.options.config_file import ConfigValue
 from dspark.app.options.file_options import FIXED_FILE_OPTIONS, JSON_OPTIONS
@@ -57,7 +57,7 @@ def hint(key: str) -> str | None:
     if key == "api_key":
         remedy = "put it into a file, and give `secrets: {api_key_file: PATH}`"
         return f"a key would show in commands and manifests: {remedy}"
-    sentence = aliases.instead(aliases.as_flag(key))
+    sentence = aliases.find_replacement_hint(aliases.as_flag(key))
     return sentence and f"no such key: {sentence}"
 
 
@@ -127,7 +127,7 @@ class RoleOptions:
     def _parse_value(self, key: str, value: ConfigValue) -> OptionValues:
         """Check a key's value with the command's own parser, and return it as a flag with its values."""
         flag, option = self.by_key[key]
-        texts = [written(item) for item in (value.items() if option.multiple else [value])]
+        texts = [read_raw_text(item) for item in (value.items() if option.multiple else [value])]
         if flag == "--host":
             checked_listen_host(value)
         if flag in (*JSON_OPTIONS, *FIXED_FILE_OPTIONS) and settings_files.is_transient(Path(texts[0])):

@@ -253,7 +253,7 @@ class SupervisedRollout:
     async def _add_one(self, replica: ReplicaSpec) -> None:
         self._shared.say(f"adding {replica.name}")
         runner = add_runner(replica, self._layout, self._shared)
-        runner.listed = False
+        runner.is_listed = False
         try:
             await _run_unless_aborted(self._abort, runner.start(_advise(self._shared, runner)))
             await _run_unless_aborted(self._abort, membership.enter_service(self._shared, runner, self._outdated))
@@ -331,7 +331,7 @@ class SupervisedRollout:
         successor = add_runner(match.replica, layout, self._shared)
         # The next plan matches a service's replicas in this order.
         runners.insert(runners.index(predecessor), runners.pop())
-        successor.listed = False
+        successor.is_listed = False
         successor.admitted_profile = predecessor.admitted_profile
         advice = replace(_advise(self._shared, successor), predecessor_ram_bytes=room.predecessor_ram_bytes)
         try:
@@ -391,8 +391,8 @@ class SupervisedRollout:
                 raise
             raise UserError(f"{runner.name} runs with its old settings again, because {error}") from None
         finally:
-            if not runner.listed:  # a host was lost midway: the other groups must not lose the worker for that
-                runner.listed = True
+            if not runner.is_listed:  # a host was lost midway: the other groups must not lose the worker for that
+                runner.is_listed = True
                 groups = membership.groups_of(self._shared, runner.replica.service.name)
                 await asyncio.gather(*(group.write_workers() for group in groups), return_exceptions=True)
 

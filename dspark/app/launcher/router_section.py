@@ -6,7 +6,7 @@ API keys and request limits from those groups.
 
 from collections.abc import Collection, Mapping
 
-from dspark.app.launcher.cluster import NO_MOVES, ROUTER, ServiceSpec
+from dspark.app.launcher.cluster import NO_MOVE_STREAMS_FLAG, ROUTER, ServiceSpec
 from dspark.app.launcher.file_section import FileSection, checked_listen_host, checked_name
 from dspark.app.launcher.offers import given_names
 from dspark.app.options.settings import HttpOptions
@@ -53,7 +53,7 @@ def read_service(
     if section.switch("access_log", default=False):
         options["--access-log"] = ()
     if not section.switch("move_streams", default=True):
-        options[NO_MOVES] = ()
+        options[NO_MOVE_STREAMS_FLAG] = ()
     ports = _read_ports(section)
     section.finish()
     return ServiceSpec(

@@ -104,9 +104,9 @@ def check_generation_config(config_option: str, target: str | None, directory: P
     `config_option` is --generation-config, where a path is relative to `directory`, and `override` is
     --override-generation-config. `target` is None if the model is not on this machine.
     """
-    from dspark.targets.generation_config import AUTO, NOTHING, generation_config
+    from dspark.targets.generation_config import AUTO, NO_MODEL_DEFAULTS, generation_config
 
-    if config_option not in (AUTO, NOTHING):
+    if config_option not in (AUTO, NO_MODEL_DEFAULTS):
         config_option = str(directory / Path(config_option).expanduser())
     elif target in (None, "embedded"):
         return
@@ -190,7 +190,7 @@ def check_here(cluster: ClusterSpec, service: ServiceSpec) -> list[str]:
     Nothing is downloaded. Raises UserError.
     """
     from dspark.startup.drafter_choice import cached_name, default_drafter, has_mtp_head
-    from dspark.startup.siblings import small_models
+    from dspark.startup.siblings import list_draft_models
     from dspark.startup.speculative import SHIPPED, model_fingerprint
     from dspark.targets.outline import open_outline
 
@@ -206,7 +206,7 @@ def check_here(cluster: ClusterSpec, service: ServiceSpec) -> list[str]:
     if cluster.chooses_drafter(service):
         outline = open_outline(target)
         is_at_hand = model_fingerprint(outline) in SHIPPED or has_mtp_head(target, outline)
-        models = [] if is_at_hand else small_models(outline)
+        models = [] if is_at_hand else list_draft_models(outline)
         if not models:
             requirements.check_drafters(target, [default_drafter(target, "a pool's `drafter`")])
         drafter_names += [cached_name(model) or model.name for model in models[:1]]

@@ -42,7 +42,7 @@ def dry_run(cluster: ClusterSpec) -> str:
         for rank, (role, host) in enumerate(replica.roles.items()):
             command = layout.command(replica, rank)
             variables = [f"{name}={shlex.quote(value)}" for name, value in command.env.items()]
-            lines += ["", f"# {role} on {host}", " ".join([*variables, shlex.join(command.words)])]
+            lines += ["", f"# {role} on {host}", " ".join([*variables, shlex.join(command.argv)])]
     return "\n".join(lines) + "\n"
 
 

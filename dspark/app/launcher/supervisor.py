@@ -288,7 +288,7 @@ class ClusterSupervisor:
             behind_router = [runner for runner in serving_runners if runner.backend_id is not None]
             await asyncio.gather(*(runner.read_keys() for runner in behind_router))
             for runner in behind_router:
-                if runner.listed:
+                if runner.is_listed:
                     admit(self._shared, runner)
             profiles = [runner.profile for runner in behind_router if runner.is_routed]
             differences = consistency.describe_differences(profiles, offers.routed_offers(self._cluster))

@@ -156,7 +156,7 @@ def _build_unit_lines(layout: ClusterLayout, replica: ReplicaSpec, rank: int, si
     command = layout.command(with_copied_keys, rank, {"--folder": f"/run/{unit}"})
     env = _advise(layout, replica).as_variables() | comparison_variables(layout.cluster, replica.service) | command.env
     lines += [f"Environment={_quoted(f'{name}={value}')}" for name, value in env.items()]
-    words = list(command.words)
+    words = list(command.argv)
     if "/" in words[0]:  # systemd refuses a relative path, such as .venv/bin/python
         words[0] = posixpath.join(site.directory, words[0])
     is_round_robin = replica.service.kind != VLLM and replica.service.option("--device") == "cuda"

@@ -13,7 +13,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
 from dspark import system
-from dspark_spark.http.connection import count_affordable_connections
+from dspark_spark.http.connection import choose_max_connections
 
 _RESERVED_FILES = 96
 """The descriptors that are left for logs, pipes, scans of the disk, probes, and each model's guaranteed requests."""
@@ -25,7 +25,7 @@ class ForwardingLimit:
     """Makes a request wait while the limit on open files leaves no descriptor for its connection to a model server."""
 
     def __init__(self, max_requests: int) -> None:
-        max_connections = count_affordable_connections(max_requests)
+        max_connections = choose_max_connections(max_requests)
         self._spare_files = (system.max_open_files() or math.inf) - max_connections - _RESERVED_FILES
         self._forwarded_counts: Counter[str] = Counter()
         """The number of descriptors that each model holds, by its name."""

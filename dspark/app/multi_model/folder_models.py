@@ -217,7 +217,7 @@ def _read_folder(folder: Path, *, holds_heads: bool) -> tuple[_FolderContents, l
     file_names = {entry.name for entry in entries if os.path.isfile(entry)}
     broken_links = [entry.name for entry in entries if _is_broken_link(entry)]
     all_names = {*file_names, *broken_links}
-    first_parts = [] if holds_heads else gguf_names.models(sorted({gguf_files(name)[0] for name in all_names}))
+    first_parts = [] if holds_heads else gguf_names.list_models(sorted({gguf_files(name)[0] for name in all_names}))
     name_and_path = {name: (_as_text(gguf_names.short_name(name)), folder / name) for name in first_parts}
     complete_names = {name for name in first_parts if file_names.issuperset(gguf_files(name))}
     contents = _FolderContents(

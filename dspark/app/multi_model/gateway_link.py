@@ -79,7 +79,7 @@ class GatewayLink:
         """Answer the gateway until a signal. This is the model server's `Transport`."""
         # These imports load numpy, which must not happen before its thread count is set.
         from dspark_spark.http import serve
-        from dspark_spark.http.connection import ConnectionLimits, count_affordable_connections
+        from dspark_spark.http.connection import ConnectionLimits, choose_max_connections
         from dspark_spark.http.middleware import access_record
         from dspark_spark.requests.errors import ApiError
 
@@ -106,7 +106,7 @@ class GatewayLink:
             interruption=link.watch_for_interruption(self._input.fileno()),
             is_alive=is_alive,
             on_signal=on_signal,
-            limits=ConnectionLimits(self._http.client_timeout, max_connections=count_affordable_connections(_NO_LIMIT)),
+            limits=ConnectionLimits(self._http.client_timeout, max_connections=choose_max_connections(_NO_LIMIT)),
         )
 
     def _send(self, message: Mapping[str, object]) -> None:

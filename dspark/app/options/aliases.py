@@ -142,7 +142,7 @@ def canonical_key(key: str) -> str:
     return as_key(resolve_alias(as_flag(key)))
 
 
-def instead(flag: str) -> str | None:
+def find_replacement_hint(flag: str) -> str | None:
     """Return a hint on what dspark has in place of another server's option, or None."""
     name, dot, field = flag.partition(".")
     name = name.replace("_", "-")
@@ -162,7 +162,7 @@ def reason_to_ignore(flag: str, value: str) -> str | None:
     return ignored_options.reason_to_ignore(resolve_alias(flag), value)
 
 
-def similar(flag: str, offered: Collection[str]) -> str | None:
+def find_similar_flag(flag: str, offered: Collection[str]) -> str | None:
     """Return the offered flag that `flag` abbreviates or misspells, or None."""
     option_by_key = {
         as_key(name): option

@@ -58,7 +58,7 @@ def resolve_aliases(context: Any, words: list[str]) -> list[str]:
             continue
         canonical_flag = aliases.canonical_flag(flag, known_flags)
         combines_short_options = flag[:2] in options and not (
-            _runs_model(context) and aliases.instead(flag)
+            _runs_model(context) and aliases.find_replacement_hint(flag)
         )  # as in -fn5
         if canonical_flag is None and not combines_short_options:
             context.fail(f"No such option: {flag}: {hint(context, flag) or 'see --help-all'}")
@@ -129,7 +129,7 @@ def expand_home(value: Any) -> Any:
 def hint(context: Any, flag: str) -> str | None:
     """Explain a flag that the command lacks: what replaces it, which command takes it, or what may have been meant."""
     if _runs_model(context):
-        if sentence := aliases.instead(flag):
+        if sentence := aliases.find_replacement_hint(flag):
             return sentence
         options_by_role = {
             name: options_of(context.parent.command.get_command(context, name)) for name in MODEL_COMMANDS
@@ -143,5 +143,5 @@ def hint(context: Any, flag: str) -> str | None:
                 sentence += "; a worker's address is --listen"
             return sentence
     visible_flags = [name for name, option in options_of(context.command).items() if not option.hidden]
-    similar_flag = aliases.similar(flag, visible_flags)
+    similar_flag = aliases.find_similar_flag(flag, visible_flags)
     return f"did you mean {similar_flag}?" if similar_flag else None

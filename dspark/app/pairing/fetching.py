@@ -160,11 +160,11 @@ class TaskDownload:
         """Yield the piece from its byte `start` on. After any error, leave this repository's files to the host."""
         try:
             file_offset = piece.offset + start
-            yield from hub_api.public_part(
+            yield from hub_api.stream_public_range(
                 origin.repository, origin.commit, origin.name, file_offset, piece.size - start
             )
         except Exception as error:  # the errors of the hub's client have no common base class
-            self._stop_using_hub(origin, str(hub_api.diagnosis(error)))
+            self._stop_using_hub(origin, str(hub_api.classify_error(error)))
 
     def _stop_using_hub(self, origin: HubOrigin, reason: str) -> None:
         self._failed_repositories.add(origin.repository)

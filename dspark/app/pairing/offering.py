@@ -25,7 +25,7 @@ from dspark.app.options.settings import AnswerMemoryOptions, DraftingOptions
 from dspark.app.serving import worker_setup
 from dspark.app.serving.model_setup import ResolvedModel
 from dspark.errors import UserError
-from dspark_proto.join.fields import PIECE, shown
+from dspark_proto.join.fields import PIECE, sanitize_text
 
 if TYPE_CHECKING:
     from dspark.app.pairing.network.host import PairingHost
@@ -102,7 +102,7 @@ class TaskPublisher:
                 task = self._build_task(pair, build_options())
             except Exception as error:  # the guests would otherwise wait forever, without an explanation
                 reason = " ".join(str(error).split()) or repr(error)
-                task = Task(number=0, target=shown(pair.outline.name), reason=shown(reason))
+                task = Task(number=0, target=sanitize_text(pair.outline.name), reason=sanitize_text(reason))
                 should_retry = not isinstance(error, _NothingToDraftError)
             # The headers and the tokenizer were freed into this thread's malloc arena, which no other thread reuses.
             system.trim_heap()
@@ -136,13 +136,14 @@ class TaskPublisher:
 
         # Reopen the target as a worker would, because the verifier has already freed its GGUF header.
         target_path = pair.outline.path
-        required_tensors = drafter_config.needs(open_outline(str(target_path), task_options.digest_whole_files))
+        target_outline = open_outline(str(target_path), task_options.digest_whole_files)
+        required_tensors = drafter_config.required_tensors(target_outline)
         digest_whole_files = task_options.digest_whole_files
         target_files, drafter_files = task_files.describe_files(target_path, required_tensors, digest_whole_files)
         task = Task.model_validate(
             {
                 "number": 0,
-                "target": shown(pair.outline.name),
+                "target": sanitize_text(pair.outline.name),
                 "target_files": tuple(target_files),
                 "drafter_files": tuple(drafter_files),
                 "form": AS_HEAD if required_tensors.is_head else AS_GIVEN,

@@ -96,7 +96,7 @@ class PairedMachines:
         obstacles = find_obstacles(verifier.model.pair.engine, mode, has_image_encoder=has_image_encoder)
         if self.fixed_split:  # its obstacles may also say that this machine is too small to be a pipeline stage
             obstacles = self.fixed_split.planner.obstacles
-        refusal = obstacles.of_all
+        refusal = obstacles.reason_against_any_split
         if not self.allows_compute:
             refusal = f"the server was started with {'--lenders' if self.joining.lenders else '--compute off'}"
         if refusal:

@@ -48,7 +48,7 @@ def _find_all_keys_of_machine(store: PairingStore, name: str) -> list[Pairing]:
     """
     pairings_with_name = _find_by_name(store, name, "--revoke")
     similarly_named = [
-        other for other in store.pairings() if any(pairing.is_namesake(other) for pairing in pairings_with_name)
+        other for other in store.pairings() if any(pairing.may_be_same_machine(other) for pairing in pairings_with_name)
     ]
     if all(other.name.startswith(f"{name}-") for other in similarly_named):
         return [*pairings_with_name, *similarly_named]

@@ -19,7 +19,7 @@ from dspark.drafters.kind import RequiredTensors
 from dspark.errors import WeightsChangedError
 from dspark.hub import hub_cache
 from dspark.hub.model_files import IDENTITY, ModelFiles, identity_record
-from dspark.hub.partial_model import places_in
+from dspark.hub.partial_model import tensor_byte_ranges
 from dspark.models.files import file_cache, kept_files
 from dspark.models.files.gguf_config import ROPE_TENSORS
 from dspark.models.files.gguf_container import gguf_paths
@@ -159,7 +159,7 @@ def _describe_file(
 
 def _find_needed_ranges(path: Path, is_needed: TensorFilter, identity_bytes: int) -> list[ByteRange]:
     """Return what a worker reads of a weight file: the header, `identity_bytes` at each end, and the needed tensors."""
-    tensor_ranges = places_in(path)
+    tensor_ranges = tensor_byte_ranges(path)
     file_size = path.stat().st_size
     header_bytes = min((offset for offset, _ in tensor_ranges.values()), default=file_size)
     ranges = [(0, max(header_bytes, identity_bytes))]

@@ -34,7 +34,7 @@ from dspark.hub import download
 from dspark.process.children.restart import FailureHistory, RestartPolicy
 from dspark.process.output import logs
 from dspark.startup.request import AUTO, Auto, given_or
-from dspark_proto.join.fields import shown
+from dspark_proto.join.fields import sanitize_text
 from dspark_proto.join.messages import Status
 from dspark_proto.join.task import AS_GIVEN, AS_HEAD, Task, TaskFile
 from dspark_workers.activity import TO_PARENT, WorkerActivity
@@ -125,7 +125,7 @@ class DraftTaskRunner:
             try:
                 yield from self._download_and_run()
             except (UserError, OSError) as error:
-                reason = shown(str(error).strip().splitlines()[-1])
+                reason = sanitize_text(str(error).strip().splitlines()[-1])
                 is_permanent = isinstance(error, RefusedTaskError)
 
             failure = Status(task=self.task.number, phase="failed", reason=reason)

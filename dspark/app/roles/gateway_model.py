@@ -55,7 +55,7 @@ def _wait_for_memory(startup: single.ServerStartup, gateway: gateway_link.Gatewa
         speculative=startup.request.speculative,
         place=startup.request.place,
         workers=startup.worker_count,
-        names_workers=startup.verifier_options.names_workers,
+        names_workers=startup.verifier_options.has_user_workers,
         draft_shortlist=startup.verifier_options.drafting.draft_shortlist,
         draft_block_size=startup.verifier_options.drafting.draft_block_size,
     )

@@ -18,7 +18,7 @@ def register(request: ServeRequest, endpoint: endpoints.BoundEndpoint, target: s
     `target` is None for a server of several models.
     """
     http = endpoint.http
-    port = ports.number(endpoint.sockets)
+    port = ports.bound_port(endpoint.sockets)
     key_file = endpoints.key_file_for_clients(http)
     models_dir = request.context.params.get("models_dir")
     record = registry.InstanceRecord(

@@ -21,7 +21,7 @@ def run(request: ServeRequest) -> None:
         place=request.place,
         speculative=request.speculative,
         local_workers=startup.worker_count,
-        names_workers=startup.verifier_options.names_workers,
+        names_workers=startup.verifier_options.has_user_workers,
         draft_shortlist=startup.verifier_options.drafting.draft_shortlist,
         logs=request.options.logs,
     )

@@ -95,7 +95,7 @@ class ServerStartup:
             chat_template=self.endpoint.chat_template,
             single_answer=options.single_answer,
         )
-        self._has_remote_workers = self.verifier_options.names_workers or self._paired_machines is not None
+        self._has_remote_workers = self.verifier_options.has_user_workers or self._paired_machines is not None
         if self.worker_count == 0 and not self._has_remote_workers:
             remedy = "0 leaves the drafts to others: add --invite or a --worker"
             raise typer.BadParameter(remedy, param_hint="--workers")
@@ -111,7 +111,7 @@ class ServerStartup:
     def configure_process(self) -> None:
         """Set the thread counts. The ranks divide the cores. A worker gets all cores, since the ranks wait for it."""
         self._worker_threads = process_setup.resolve_runtime(self.model).threads
-        self.rank_options = self.request.place.share_of(self.model)
+        self.rank_options = self.request.place.options_for_rank(self.model)
         process_setup.prepare(self.rank_options)
         http = self.endpoint.http
         endpoints.check_sampling_options(http.generation_config, http.override_generation_config)
@@ -144,7 +144,7 @@ class ServerStartup:
         if is_alone:
             resolved_model.pair.engine.prepare_load()
         deferred_drafter = None
-        wants_quick_first_token = options.single_answer and is_alone and not options.names_workers
+        wants_quick_first_token = options.single_answer and is_alone and not options.has_user_workers
         if wants_quick_first_token and late_drafter.can_load_late(resolved_model):
             deferred_drafter = late_drafter.LateDrafter(resolved_model, options.drafting, options.remembering)
         # The drafters load while the target does.
@@ -183,7 +183,7 @@ class ServerStartup:
             "--invite": joining.invite,
             "--lenders": joining.lenders,
             f"--compute {joining.compute}": joining.compute not in (ComputeMode.AUTO, ComputeMode.OFF),
-            "workers": self.verifier_options.names_workers,
+            "workers": self.verifier_options.has_user_workers,
         }
         first_unsupported = next((name for name, is_given in unsupported_options.items() if is_given), None)
         server = EmbeddingServer(self.rank_options, self.request.place, first_unsupported)
@@ -199,14 +199,14 @@ class ServerStartup:
         if target is None:
             placed_options, target = describe_target(self.rank_options, place, paired_machines)
         split = paired_machines.fixed_split if paired_machines else None
-        unused_gpu.mention(placed_options, target.engine)
+        unused_gpu.print_remark(placed_options, target.engine)
         return model_setup.resolve(
             placed_options,
             target,
             self.request.speculative,
             place,
             workers=self.worker_count,
-            worker_origin=WorkerOrigin.USER if self.verifier_options.names_workers else WorkerOrigin.CALLER,
+            worker_origin=WorkerOrigin.USER if self.verifier_options.has_user_workers else WorkerOrigin.CALLER,
             has_remote_workers=self._has_remote_workers,
             draft_shortlist=self.verifier_options.drafting.draft_shortlist,
             draft_block_size=self.verifier_options.drafting.draft_block_size,
@@ -249,7 +249,7 @@ def read_sampling_defaults(model: ResolvedModel, http: HttpOptions) -> SamplingD
     target = model.pair.target
     ignored_keys = endpoints.ignored_by_tokenizer(target.outline)
     gguf = target.outline.gguf.container if target.outline.gguf else None
-    return endpoints.sampling_defaults(
+    return endpoints.read_and_print_sampling_defaults(
         target.located.on_disk, http.generation_config, endpoints.merge_sampling_options(http), ignored_keys, gguf
     )
 
@@ -262,7 +262,7 @@ def run_verifier(
 ) -> None:
     """Load the target and serve it until a signal: over RPC servers, as rank 0 of a group, with a guest, or alone."""
     model = verifier.model
-    if verifier.options.names_workers and model.pair.speculative.is_prompt_lookup:
+    if verifier.options.has_user_workers and model.pair.speculative.is_prompt_lookup:
         console.say("warning: prompt lookup needs no drafter, so the workers are not asked")
     model_setup.announce_loading(model)
     part_source: PartSource

@@ -28,7 +28,7 @@ from dspark.process.health import event_loop_watch
 from dspark.process.memory import garbage
 from dspark.process.output import logs, streams
 from dspark_spark.http import EndpointServer, EndpointSettings, make_server
-from dspark_spark.http.connection import ConnectionLimits, count_affordable_connections
+from dspark_spark.http.connection import ConnectionLimits, choose_max_connections
 from dspark_spark.requests import router_protocol
 
 LINGER_S = 1.0
@@ -105,7 +105,7 @@ def _open_ports(args: argparse.Namespace, fleet: ReplicaFleet) -> tuple[list[soc
 
 def _make_server(args: argparse.Namespace, fleet: ReplicaFleet, settings: EndpointSettings) -> EndpointServer:
     # Each request also has a connection to a replica.
-    max_connections = count_affordable_connections(args.max_requests, files_per_connection=2)
+    max_connections = choose_max_connections(args.max_requests, files_per_connection=2)
     return make_server(
         routes.build_app(fleet, settings),
         args.host,

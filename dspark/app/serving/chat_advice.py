@@ -15,7 +15,7 @@ from dspark.startup import catalog_fit
 from dspark.targets.generation_config import AUTO
 from dspark_spark.chat.format_detection import default_variables
 from dspark_spark.chat.reasoning_switches import probe_switches
-from dspark_spark.chat.tools.template_adapter import rendered
+from dspark_spark.chat.tools.template_adapter import render_or_empty
 from dspark_spark.http.settings import ChatAdvice, EndpointSettings
 from dspark_spark.requests.defaults import SamplingDefaults
 from dspark_spark.requests.tokenizer import ServingTokenizer
@@ -55,7 +55,7 @@ def advise(
 def is_reasoning_default(settings: EndpointSettings, tokenizer: ServingTokenizer) -> bool:
     """Return whether a server leaves reasoning on for a request that does not switch it."""
     variables = default_variables(settings.default_chat_template_kwargs)
-    render = partial(rendered, tokenizer, {"role": "user", "content": "hello"})
+    render = partial(render_or_empty, tokenizer, {"role": "user", "content": "hello"})
     switches = replace(
         probe_switches(render, tokenizer.template_source), defaults=variables, budget=settings.reasoning_budget
     )
@@ -73,7 +73,7 @@ def _find_entry_with_sampling(model_name: str, defaults: SamplingDefaults) -> ca
     For the repository that the entry names, the entry outranks the model's files, which cannot have separate values for
     answers without reasoning. Any other copy of the model may have been tuned or edited, so that copy's values win.
     """
-    entry = family_names.find_namesake(model_name)
+    entry = family_names.find_catalog_equivalent(model_name)
     if entry is None or not entry.sampling:
         return None
     return entry if _is_catalog_repository(model_name, entry) or not defaults.is_sampling_chosen else None
@@ -93,7 +93,7 @@ def _write_demonstration_note() -> str:
     if model is None:
         return "This model is a small demonstration. `dspark ls --suggest` shows whether a better one fits."
     note = (
-        f"This model is a small demonstration. For better answers, try `dspark run {short_names.name_to_type(model)}` "
+        f"This model is a small demonstration. For better answers, try `dspark run {short_names.shortest_name(model)}` "
         f"({model.download_bytes / 1e9:.1f} GB), or see `dspark ls --suggest`."
     )
     if not model.has_run:

@@ -49,7 +49,7 @@ class EmbeddingServer:
             raise UserError(
                 f"{options.target} is an embedding model, which runs in one process: serve it without {obstacle}"
             )
-        with self._located_model.files.named():  # so that an error names the repository
+        with self._located_model.files.naming_repository_in_errors():  # so that an error names the repository
             ram_bytes = self.plan().ram_bytes
         if ram_bytes > host_memory.free_bytes(steady=True):
             raise UserError(

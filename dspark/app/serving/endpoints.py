@@ -207,7 +207,7 @@ def check_sampling_options(generation_config: str, override: str) -> None:
         read_sampling_defaults("", "vllm" if generation_config == "auto" else generation_config, override)
 
 
-def sampling_defaults(
+def read_and_print_sampling_defaults(
     target: str, generation_config: str, override: str, ignored: Sequence[str] = (), gguf: GgufContainer | None = None
 ) -> SamplingDefaults:
     """Read and print the sampling defaults. Warn of the model's settings that have no effect, including `ignored`.
@@ -216,12 +216,12 @@ def sampling_defaults(
     """
     from dspark.targets import generation_config as configs
     from dspark.targets import ignored_keys
-    from dspark_spark.requests.defaults import OBEYED
+    from dspark_spark.requests.defaults import SUPPORTED_CONFIG_KEYS
 
     chosen_defaults, config = read_sampling_defaults(target, generation_config, override, gguf)
-    is_from_target = generation_config in (configs.AUTO, configs.NOTHING)
+    is_from_target = generation_config in (configs.AUTO, configs.NO_MODEL_DEFAULTS)
     target_config = config if is_from_target else configs.generation_config(configs.AUTO, target, gguf)
-    unsupported_keys = ignored_keys.of_sampling(config, OBEYED, target_config)
+    unsupported_keys = ignored_keys.of_sampling(config, SUPPORTED_CONFIG_KEYS, target_config)
     # A publisher only recommends its settings, but a Modelfile defines the model that its author has created.
     checks_modelfile = unsupported_keys and generation_config == configs.AUTO
     if checks_modelfile and (
@@ -229,7 +229,8 @@ def sampling_defaults(
     ):
         raise UserError(
             f"the Modelfile of {target} sets {', '.join(modelfile_keys)}, which dspark lacks: "
-            f"create the model without it, or drop all its parameters with --generation-config {configs.NOTHING}"
+            "create the model without it, or drop all its parameters with "
+            f"--generation-config {configs.NO_MODEL_DEFAULTS}"
         )
     if keys := [*unsupported_keys, *ignored]:
         say(f"warning: these settings of the model's files are ignored: {', '.join(keys)}")
@@ -428,7 +429,7 @@ def listen(
 ) -> None:
     """Print the ready lines, and serve `app` on the endpoint's sockets until a signal."""
     from dspark_spark.http import serve
-    from dspark_spark.http.connection import ConnectionLimits, count_affordable_connections
+    from dspark_spark.http.connection import ConnectionLimits, choose_max_connections
     from dspark_spark.requests import router_protocol
 
     signalled = False
@@ -446,13 +447,13 @@ def listen(
             announce(http, model, *last_lines, serves_embeddings=endpoint.serves_embeddings)
         report_ready(endpoint, port, model)
 
-    max_connections = count_affordable_connections(endpoint.http.max_requests)
+    max_connections = choose_max_connections(endpoint.http.max_requests)
     if max_connections < endpoint.http.max_requests:
         say(
             f"warning: the hard limit on open files allows only {max_connections} connections, which is below "
             f"--max-requests {endpoint.http.max_requests}; raise `ulimit -Hn`"
         )
-    port = ports.number(endpoint.sockets)
+    port = ports.bound_port(endpoint.sockets)
     ports.allow_restart(endpoint.sockets)
     try:
         # `serve` installs its own signal handlers. After a signal, later signals must not interrupt the clean-up.
@@ -479,19 +480,19 @@ def listen(
 
 def report_ready(endpoint: BoundEndpoint, port: int, model: str) -> None:
     """Tell the registry of servers, and then the parent, that the endpoint listens on `port`."""
-    console.outlive_output()
+    console.ignore_write_errors()
     endpoint.on_ready()
     link.send(link.ChildEvent.READY, url=local_url(endpoint.http.host, port), model=model)
 
 
 def announce(http: HttpOptions, model: str, *last_lines: str, serves_embeddings: bool = False) -> None:
     """Print where the endpoint listens, with a warning if the --host name resolves to a loopback address."""
-    from dspark_proto.transports.dialer import hides
+    from dspark_proto.transports.dialer import is_unexpectedly_loopback
     from dspark_proto.transports.endpoint import PLAIN_TCP, Address
 
     host = http.host
     address = str(Address(PLAIN_TCP, http.host, http.port))
-    if host and hides(address, address):
+    if host and is_unexpectedly_loopback(address, address):
         say(
             f"--host {host}: on this machine the name is a loopback address, and no other machine can connect: "
             "give the address of a network interface, or 0.0.0.0 for all of them"

@@ -164,7 +164,7 @@ def verifier_process(
 
 def follow_verifier(place: RankPlacement, options: ModelOptions, link: LinkOptions) -> None:
     """Run a verifier's rank above 0 until rank 0 stops. Raises GroupBrokenError."""
-    options = place.share_of(options)
+    options = place.options_for_rank(options)
     process_setup.prepare(options)
     from dspark_spark.ranks import group_target
     from dspark_spark.stages import follower

@@ -69,7 +69,7 @@ class RankPlacement:
         """Return this process's name in the log."""
         return f"{role} rank {self.rank}" if self.rank else role
 
-    def share_of(self, requested: ModelOptions) -> ModelOptions:
+    def options_for_rank(self, requested: ModelOptions) -> ModelOptions:
         """Return the options with this rank's threads and GPU. Raises UserError for a device that does not suit."""
         if self.size == 1:
             return requested

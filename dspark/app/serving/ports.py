@@ -26,7 +26,7 @@ def take_port(host: str, port: int) -> list[socket.socket]:
     bound_sockets: list[socket.socket] = []
     for family, address in _resolve_addresses(host, port):
         if port == 0 and bound_sockets:
-            address = (address[0], number(bound_sockets), *address[2:])
+            address = (address[0], bound_port(bound_sockets), *address[2:])
         try:
             bound_sockets.append(_bind_socket(family, address))
         except OSError as error:
@@ -44,7 +44,7 @@ def allow_restart(sockets: list[socket.socket]) -> None:
         system.allow_rebinding(bound_socket)
 
 
-def number(sockets: list[socket.socket]) -> int:
+def bound_port(sockets: list[socket.socket]) -> int:
     """Return the port to which these sockets are bound."""
     return int(sockets[0].getsockname()[1])
 

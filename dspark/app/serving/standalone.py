@@ -100,7 +100,7 @@ def one_local_worker(
 
 def load_spark(options: ModelOptions, verifier: VerifierOptions) -> LoadedVerifier:
     """Open the pair quietly, and load a verifier whose workers the caller has started."""
-    worker_origin = WorkerOrigin.USER if verifier.names_workers else WorkerOrigin.NONE
+    worker_origin = WorkerOrigin.USER if verifier.has_user_workers else WorkerOrigin.NONE
     pair = open_pair(options, verifier.decoding.speculative, lambda line: None, worker_origin=worker_origin)
     model = resolve_model(options, pair)
     return verifier_setup.load_spark(model.pair, verifier_setup.spark_settings(model, verifier))

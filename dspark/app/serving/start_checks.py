@@ -31,7 +31,7 @@ def check(
     encoder_choice.download(pair.encoder, pair.engine.options, lambda line: None)
     if pair.drafter and pair.is_named:  # a drafter that dspark chose falls back to prompt lookup
         pair.drafter.config.download()
-        if not (pair.in_process or options.names_workers):
+        if not (pair.in_process or options.has_user_workers):
             worker_setup.check_loadable(pair.drafter, model)
             _check_drafter_tensors(pair.drafter, pair, model)
     if place.size > 1:

@@ -11,7 +11,7 @@ from dspark.process.hardware import nvidia
 from dspark.process.installation import packages
 
 
-def mention(options: ModelOptions, engine: ModelEngine | None = None) -> None:
+def print_remark(options: ModelOptions, engine: ModelEngine | None = None) -> None:
     """Print the `remark`, if there is one."""
     if line := remark(options, engine):
         say(line)

@@ -80,7 +80,7 @@ class VerifierOptions:
     """Whether the server exists for one question of `dspark run`, so that only the time until its answer counts."""
 
     @property
-    def names_workers(self) -> bool:
+    def has_user_workers(self) -> bool:
         """Whether the user has started workers for this verifier."""
         return bool(self.worker_addresses or self.workers_file)
 
@@ -306,7 +306,7 @@ def load_spark(pair: ModelPair, settings: SparkSettings) -> LoadedVerifier:
     except LocalDrafterError as error:
         if pair.is_named or not pair.in_process:
             raise
-        reason = f"the {pair.in_process.graph.form.value} does not load beside the target ({error})"
+        reason = f"the {pair.in_process.graph.drafter_type.value} does not load beside the target ({error})"
 
     free_unloaded_model()
     if choose_drafter_fallback(settings.has_remote_workers) is DrafterFallback.REMOTE_ONLY:

@@ -124,7 +124,7 @@ def drafting_for(pair: ModelPair, drafting: DraftingOptions) -> DraftingOptions:
     drafting = replace(drafting, draft_reach=pair.speculative.draft_reach)
     drafter = pair.drafter
     # A drafter that computes all drafts in one pass needs a block as long as the requested depth.
-    if drafter and not drafter.in_passes and drafter.depth > drafter.config.default_depth:
+    if drafter and not drafter.is_autoregressive and drafter.depth > drafter.config.default_depth:
         return replace(drafting, draft_block_size=drafting.draft_block_size or drafter.depth)
     return drafting
 
@@ -141,7 +141,7 @@ def in_process_worker(
         return None
     from dspark_workers.in_process import ColocatedWorker
 
-    say(f"llama.cpp computes the {drafter_spec.graph.form.value} beside the target, in this process")
+    say(f"llama.cpp computes the {drafter_spec.graph.drafter_type.value} beside the target, in this process")
     options = llama_options.for_local_worker(model.child_options)
     settings = worker_settings(
         options, drafting, LinkOptions(), WorkerHttp(), drafter_spec.location, IN_PROCESS, None, remembering

@@ -33,7 +33,7 @@ def inspect_item(item: StoredItem) -> StoredModel | None:
         return inspect_foreign_model(item.name, item.path, ModelStore(item.owner))
     if item.name == item.repository:
         return _check_name(item.name, ModelStore.HUB, _inspect_checkpoint(item.name, item.path))
-    if gguf_names.models([f"{item.path.parent.name}/{item.path.name}"], is_whole_list=False):
+    if gguf_names.list_models([f"{item.path.parent.name}/{item.path.name}"], is_whole_list=False):
         return _check_name(item.name, ModelStore.HUB, StoredModel(item.path, summarize(item.path)))
     return None
 

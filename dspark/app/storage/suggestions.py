@@ -50,7 +50,7 @@ def as_json(machine: FreeModelMemory, suggestions: Sequence[Suggestion]) -> dict
         "suggestions": [
             {
                 "name": suggestion.model.name,
-                "short_name": short_names.name_to_type(suggestion.model),
+                "short_name": short_names.shortest_name(suggestion.model),
                 "recommended": suggestion.model == recommended,
                 "about": suggestion.model.about,
                 "download_bytes": suggestion.model.download_bytes,
@@ -75,7 +75,7 @@ def as_text(machine: FreeModelMemory, suggestions: Sequence[Suggestion]) -> str:
     for suggestion in ordered_suggestions:
         model = suggestion.model
         mark = "*" if model == recommended else " "
-        name = f"{mark} {short_names.name_to_type(model)}"
+        name = f"{mark} {short_names.shortest_name(model)}"
         context = f"{suggestion.context_tokens // 1024}K"
         tested = "yes" if model.has_run else "no"
         rows.append([name, format_size(model.download_bytes), context, suggestion.runs_on, tested, model.about])
@@ -85,7 +85,7 @@ def as_text(machine: FreeModelMemory, suggestions: Sequence[Suggestion]) -> str:
         lines += [row, f"    {suggestion.model.name}"]
     lines.append("")
     if recommended:
-        lines.append(f"* Recommended for this machine: `dspark run {short_names.name_to_type(recommended)}`")
+        lines.append(f"* Recommended for this machine: `dspark run {short_names.shortest_name(recommended)}`")
         if not recommended.has_run:
             lines.append(f"  That model is untested. {catalog.TESTED_ALTERNATIVE}")
     lines += [

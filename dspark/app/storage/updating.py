@@ -42,12 +42,12 @@ def update(
 
 
 def _list_model_files(listing: CommitListing) -> set[str]:
-    return {part for model in gguf_names.models(list(listing.files)) for part in gguf_files(model)}
+    return {part for model in gguf_names.list_models(list(listing.files)) for part in gguf_files(model)}
 
 
 def _download_drafter(listing: CommitListing, model: str, method: str, old_drafters: Collection[str]) -> None:
     """Download each drafter file that the old version had, since any may be the usable one, or else the best file."""
     ranked = companion.ranked(listing.files, model, method)
     for file in [file for file in ranked if file in old_drafters] or ranked[:1]:
-        with hub.explained(listing.repository):
+        with hub.explaining_errors(listing.repository):
             hub.fetch_weights(listing, f"{file} of {listing.repository}", gguf_files(file))

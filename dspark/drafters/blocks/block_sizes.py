@@ -20,5 +20,5 @@ class BlockSizes(Protocol):
         """The number of drafts in a block."""
 
     @property
-    def tail(self) -> int | None:
+    def sliding_window(self) -> int | None:
         """The sliding window of the network's attention, or None if it attends to its whole context."""

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 def find_tensors(checkpoint: StoredDrafter, source: TargetOutline) -> tuple[DrafterConfig, dict[str, StoredTensor]]:
     """Return a drafter's config and its tensors, still unread. Raises ModelConfigError if their shapes differ."""
-    config = checkpoint.config_beside(source)
+    config = checkpoint.config_for_target(source)
     stored = checkpoint.with_embedding(source)
     with add_path_to_errors(checkpoint.directory):
         check_drafter(config, stored, embedding=True)

@@ -3,7 +3,7 @@
 from dspark.drafters.blocks import dspark_checkpoint
 from dspark.drafters.blocks.drafter_layouts import is_dflash
 from dspark.drafters.blocks.dspark_checkpoint import CheckpointSpec
-from dspark.hub.model_files import described
+from dspark.hub.model_files import read_model_config
 from dspark.models.config import DecoderConfig, ModelConfigError, TargetSizes
 
 METHOD = "dflash"
@@ -16,7 +16,7 @@ follow = dspark_checkpoint.follow
 def claims(where: str) -> bool:
     """Return whether the config.json of the path or hub name `where` describes a DFlash drafter."""
     try:
-        return is_dflash(described(where))
+        return is_dflash(read_model_config(where))
     except ModelConfigError:
         return False
 

@@ -47,7 +47,7 @@ class BlockSlots:
 
     stop_below = 0.0
     works_ahead = False
-    even_passes = True  # the whole block is computed before any token is sampled
+    has_constant_pass_time = True  # the whole block is computed before any token is sampled
 
     def __init__(self, draft_ids: ArrayLike, slots: int, *, favours_repetition: bool) -> None:
         self.draft_ids = np.asarray(draft_ids, dtype=np.int32)
@@ -58,11 +58,11 @@ class BlockSlots:
         self._histories: dict[int, TokenHistory] = {}
 
     def open(self, slot: int, scope: Hashable) -> None:
-        self.move(slot, 0)
+        self.slide_window(slot, 0)
         if self._favours_repetition:
             self._histories[slot] = TokenHistory()
 
-    def move(self, slot: int, start: int) -> None:
+    def slide_window(self, slot: int, start: int) -> None:
         self._starts[slot] = self._ends[slot] = start
 
     def close(self, slot: int) -> None:

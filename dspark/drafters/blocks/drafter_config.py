@@ -188,7 +188,7 @@ class DrafterConfig:
         return self.first_row + self.block_size
 
     @property
-    def tail(self) -> int | None:
+    def sliding_window(self) -> int | None:
         """The largest sliding window, or None if any layer attends to the whole context."""
         return max(self.windows) if self.windows and all(self.windows) else None
 

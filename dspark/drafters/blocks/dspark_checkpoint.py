@@ -68,8 +68,8 @@ class CheckpointSpec:
         return self.network.block_size
 
     @property
-    def tail(self) -> int | None:
-        return self.network.tail
+    def sliding_window(self) -> int | None:
+        return self.network.sliding_window
 
     @property
     def max_context(self) -> int:
@@ -85,12 +85,12 @@ class CheckpointSpec:
         full_context_footprint = Footprint(
             max_context=config.max_context,
             weight_bytes=value_bytes * parameter_count,
-            position_bytes=position_bytes if config.tail is None else 0,
-            slot_bytes=position_bytes * (config.tail or 0),
-            table_bytes=0 if config.tail is None else 8 * config.head_dim,  # RoPE's cosines and sines, in fp32
+            position_bytes=position_bytes if config.sliding_window is None else 0,
+            slot_bytes=position_bytes * (config.sliding_window or 0),
+            table_bytes=0 if config.sliding_window is None else 8 * config.head_dim,  # RoPE's fp32 cosines and sines
             cache_grows=options.packed,
-            # With a sliding window (`tail`), each slot has a ring buffer instead of a share of the pool.
-            has_kv_pool=is_packed and options.ranks == 1 and config.tail is None,
+            # With a sliding window, each slot has a ring buffer instead of a share of the pool.
+            has_kv_pool=is_packed and options.ranks == 1 and config.sliding_window is None,
             on_gpu=options.device != "cpu",
         )
         return limit_to_window(self, full_context_footprint)
@@ -99,7 +99,7 @@ class CheckpointSpec:
         if self.files:
             self.files.download()
 
-    def needs(self, target: TargetOutline) -> RequiredTensors:
+    def required_tensors(self, target: TargetOutline) -> RequiredTensors:
         self.download()
         stored = StoredDrafter(self.location)
         tensor_names = {name for file in stored.files for name in safetensors_file.names(file)}
@@ -146,7 +146,8 @@ def read(where: str, target: DecoderConfig | TargetSizes, method: str = METHOD) 
 
 def load(location: Path, target: TargetOutline, loading: LoadSettings) -> Drafter:
     stored = StoredDrafter(location)
-    return blocks.lead(_load_network(stored, target, loading), stored.config, stored.draft_ids, loading, location)
+    network = _load_network(stored, target, loading)
+    return blocks.build_drafter(network, stored.config, stored.draft_ids, loading, location)
 
 
 def sizes(location: Path) -> DrafterConfig:

@@ -1,8 +1,8 @@
 """Wraps a loaded DSpark or DFlash network in the drafter class that suits the device and the tensor-parallel size.
 
-These networks compute a *block* of drafts in one pass. Rank 0, the *leader*, calls `lead` and samples the drafts, and
-all other ranks call `follow`. *Phrases* are an optional corpus of answers whose n-grams improve the logits. `draft_ids`
-has the target's token id for each of the drafter's logits.
+These networks compute a *block* of drafts in one pass. Rank 0, the *leader*, calls `build_drafter` and samples the
+drafts, and all other ranks call `follow`. *Phrases* are an optional corpus of answers whose n-grams improve the logits.
+`draft_ids` has the target's token id for each of the drafter's logits.
 """
 
 import logging
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 
-def lead(
+def build_drafter(
     network: BlockNetwork,
     unsharded_sizes: BlockSizes,
     draft_ids: NDArray[np.int32],

@@ -26,7 +26,7 @@ from dspark.models.config import ModelConfigError
 from dspark.models.engines.packed import network as packed_network
 from dspark.models.engines.packed.assembly import CheckpointTensorNames
 from dspark.models.engines.packed.network import PackedNetwork
-from dspark.models.engines.packed.quantize import in_floats
+from dspark.models.engines.packed.quantize import is_stored_as_floats
 from dspark.models.engines.packed.weights import AlignedBuffer
 from dspark.models.engines.shares import RankShare
 from dspark.models.files.stored_tensor import StoredTensor, as_floats
@@ -98,7 +98,7 @@ class PackedDrafter:
             CheckpointTensorNames("layers.", EMBED, "norm.weight", "lm_head.weight"),
             positions=(max_positions or config.max_context) + config.block_rows,
             rings=bool(config.windows),
-            narrow=_INT8_INPUT_MATRICES,
+            int8_matrices=_INT8_INPUT_MATRICES,
             instructions=instructions,
             share=share,
         )
@@ -115,7 +115,7 @@ class PackedDrafter:
 
     def new_contexts(self, slots: int, length: int) -> PackedContexts:
         """Allocate the KV cache for `slots` contexts of `length` tokens."""
-        columns = PANEL_COLUMNS[self._network.panels.code]
+        columns = PANEL_COLUMNS[self._network.panels.instruction_set_id]
         cache = BlockCache(self._network.config, slots, length + self.config.block_rows, columns=columns)
         return PackedContexts(self, cache, min(length, self._network.positions))
 
@@ -172,7 +172,7 @@ class _MarkovHead:
         self._panels = network.panels
         self._threads = network.threads
         self._table = self._panels.matrix(_MARKOV_IN)
-        weight = self._panels.matrix(_MARKOV_OUT, narrow=True)
+        weight = self._panels.matrix(_MARKOV_OUT, int8_activations=True)
         self._row = AlignedBuffer(np.float32)
         self._scratch = AlignedBuffer(np.uint8)
         out = AlignedBuffer(np.float32)
@@ -193,9 +193,9 @@ class _MarkovHead:
             base_address = self._matmul_args.y
         # The threads are still awake from the previous call, and each finds its share of W2 in its core's cache.
         markov = self._panels.native.dspark_step_markov
-        code = self._panels.code
+        code = self._panels.instruction_set_id
         while scratch_bytes := markov(code, self._table, previous, base_address, self._matmul_args, self._threads):
-            self._scratch.lend(self._matmul_args, scratch_bytes)
+            self._scratch.attach_as_scratch(self._matmul_args, scratch_bytes)
         return self._logits
 
     def with_confidence(self, hidden_weights: np.ndarray, token_biases: np.ndarray) -> NativeHeads:
@@ -203,7 +203,7 @@ class _MarkovHead:
         self.logits(np.zeros_like(self._logits), 0)  # The first call allocates the matmul's scratch memory.
         markov = ctypes.cast(self._panels.native.dspark_step_markov, ctypes.c_void_p)
         addresses = ctypes.addressof(self._table), ctypes.addressof(self._matmul_args), self._matmul_args.y
-        sizes = self._panels.code, self._threads, len(hidden_weights), *self._padded_shape
+        sizes = self._panels.instruction_set_id, self._threads, len(hidden_weights), *self._padded_shape
         return NativeHeads(markov, *addresses, address_of(hidden_weights), address_of(token_biases), *sizes)
 
 
@@ -241,7 +241,7 @@ class PackedContexts:
 
     def extend(self, slot: int, first: int, taps: np.ndarray) -> None:
         """Add the taps of the positions from `first` on. Raises ValueError if they do not fit the slot."""
-        tail = self._drafter.config.tail
+        tail = self._drafter.config.sliding_window
         if tail is not None and first >= 0 and len(taps) > tail:  # no block will attend to the earlier ones
             first += len(taps) - tail
             taps = taps[-tail:]
@@ -287,6 +287,6 @@ def _mark_for_q8(name: str, tensor: StoredTensor) -> StoredTensor:
 
     The target's embedding keeps its stored format. So does a matrix that is quantised already, which would only grow.
     """
-    if len(tensor.shape) != 2 or name == EMBED or not in_floats(tensor):
+    if len(tensor.shape) != 2 or name == EMBED or not is_stored_as_floats(tensor):
         return tensor
     return replace(tensor, packed_kind=int(gguf.GGMLQuantizationType.Q8_0))

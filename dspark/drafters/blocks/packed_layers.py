@@ -55,7 +55,7 @@ def complete_layers(network: PackedNetwork, config: DrafterConfig) -> None:
     def pack_convolution(prefix: str) -> BlockConvolution:
         assert config.convolution is not None
         return BlockConvolution(
-            projection=network.panels.matrix(f"{prefix}.kernel_projection.weight", narrow=True),
+            projection=network.panels.matrix(f"{prefix}.kernel_projection.weight", int8_activations=True),
             base=network.vector(f"{prefix}.base_kernel"),
             kernel_size=config.convolution.rows,
             group_size=config.convolution.group,

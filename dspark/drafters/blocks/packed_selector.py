@@ -59,9 +59,9 @@ class PackedSelector:
     def _project(self, hidden: np.ndarray) -> np.ndarray:
         self._hidden[:] = hidden
         while scratch_bytes := self._panels.native.dspark_step_matmul(
-            self._panels.code, self._matmul_args, self._threads
+            self._panels.instruction_set_id, self._matmul_args, self._threads
         ):
-            self._scratch.lend(self._matmul_args, scratch_bytes)
+            self._scratch.attach_as_scratch(self._matmul_args, scratch_bytes)
         return self._projected
 
 

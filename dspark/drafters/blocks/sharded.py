@@ -18,7 +18,7 @@ from msgspec.msgpack import Decoder
 from dspark.drafters.blocks.block_sizes import BlockSizes
 from dspark.drafters.blocks.network import Block, BlockNetwork, DrafterKvCache
 from dspark.parallel.group import RankGroup
-from dspark.sampling.draft_shards import merge_best
+from dspark.sampling.draft_shards import merge_top_k
 from dspark.sampling.target_shards import VocabularyShards
 
 
@@ -122,4 +122,4 @@ class ShardedNetwork:
                 self._blocks = self._contexts.blocks(places, depths)
             case _Step(block_index, previous, top_k, extra_draft_id):
                 shard_logits = self._local_network.draft_logits(self._blocks[block_index], previous)
-                merge_best(self._group, self._shards, shard_logits, top_k, extra_draft_id, self._logits)
+                merge_top_k(self._group, self._shards, shard_logits, top_k, extra_draft_id, self._logits)

@@ -50,7 +50,7 @@ class StoredDrafter:
         ignored.warn_of_tensors(self.directory, unused_tensors(self.config, tensors))
         return tensors
 
-    def config_beside(self, source: TargetOutline) -> DrafterConfig:
+    def config_for_target(self, source: TargetOutline) -> DrafterConfig:
         """Return the config for the target `source`, with Gemma's embedding scale if that embedding is borrowed."""
         if is_gemma(source) and self.config.scales_like_target and EMBED not in self.tensors():
             return replace(self.config, embedding_scale=source.config.hidden_size**0.5)

@@ -49,7 +49,7 @@ class V4Checkpoint:
         quantization = raw_config.get("quantization_config")
         if isinstance(quantization, dict) and quantization.get("quant_method") not in (None, "fp8"):
             self._remedy = _REQUANTISED_REMEDY.format(quantization["quant_method"])
-        self._expected = tensors.table(self.config)
+        self._expected = tensors.expected_tensors(self.config)
         self._borrowed: dict[str, ExpectedV4Tensor] = {}
         if not {EMBEDDING, HEAD} & tensor_files.keys():  # They then come from the target, under its names.
             self._borrowed = {name: self._expected.pop(name) for name in (EMBEDDING, HEAD)}
@@ -67,7 +67,7 @@ class V4Checkpoint:
         """Return the files that hold the drafter, and download them if necessary."""
         return self.files.fetch(sorted(set(self._tensor_files.values())))
 
-    def needs(self, target: TargetOutline) -> RequiredTensors:
+    def required_tensors(self, target: TargetOutline) -> RequiredTensors:
         """Download the drafter, and return which tensors a worker needs from its files and from the target's."""
         self.paths()
         borrowed = [name_in_target(shapes.HEAD if name == HEAD else shapes.EMBED, target) for name in self._borrowed]
@@ -75,7 +75,9 @@ class V4Checkpoint:
 
     def tensors(self) -> dict[str, RawTensor]:
         """Return the drafter's tensors as views of its files. Raises ModelConfigError if any is missing or wrong."""
-        raw_tensors = {name: raw for path in self.paths() for name, raw in safetensors_file.raw(path).items()}
+        raw_tensors = {
+            name: raw for path in self.paths() for name, raw in safetensors_file.map_raw_tensors(path).items()
+        }
         raw_tensors = {name: raw for name, raw in raw_tensors.items() if name in self._tensor_files}
         for name, entry in self._expected.items():
             self._check(name, entry, raw_tensors)

@@ -42,7 +42,7 @@ _INTEGER_FIELDS = {
     "query_rank": "q_lora_rank",
     "groups": "o_groups",
     "group_rank": "o_lora_rank",
-    "tail": "sliding_window",
+    "sliding_window": "sliding_window",
     "experts": "n_routed_experts",
     "chosen_experts": "num_experts_per_tok",
     "expert_size": "moe_intermediate_size",
@@ -132,8 +132,8 @@ class V4Config:
     """The sizes and conventions of the drafter.
 
     A tap is the mean of the output streams of one of the zero-based `target_layer_ids`, which may include the last
-    layer. `draft_vocab_size` is the whole vocabulary, or a rank's shard. `tail` is the sliding window. RoPE applies to
-    the last `rotated` values of a head. With `rounds_keys`, keys are rounded to FP8, as they were in training.
+    layer. `draft_vocab_size` is the whole vocabulary, or a rank's shard. RoPE applies to the last `rotated` values of a
+    head. With `rounds_keys`, keys are rounded to FP8, as they were in training.
     """
 
     design: V4Design
@@ -154,7 +154,7 @@ class V4Config:
     query_rank: int
     groups: int
     group_rank: int
-    tail: int
+    sliding_window: int
     experts: int
     chosen_experts: int
     expert_size: int

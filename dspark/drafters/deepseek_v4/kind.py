@@ -20,7 +20,7 @@ from dspark.drafters.deepseek_v4.config import V41, V4Config
 from dspark.drafters.draft_window import limit_to_window
 from dspark.drafters.kind import Drafter, LoadSettings, RequiredTensors
 from dspark.hub import hub
-from dspark.hub.model_files import described, find_files
+from dspark.hub.model_files import find_files, read_model_config
 from dspark.models.config import DecoderConfig, ModelConfigError, TargetSizes
 from dspark.models.engines.engine import PACKED, ModelEngineOptions
 from dspark.models.engines.footprint import Footprint
@@ -54,7 +54,7 @@ class V4Spec:
     tap_width: int
     max_depth: int
     default_depth: int
-    tail: int
+    sliding_window: int
     max_context: int
     default_support: None = None
     draft_window: int | None = None
@@ -65,7 +65,7 @@ class V4Spec:
         The weights keep their published formats, except that a GPU holds FP8 in bf16.
         """
         on_gpu = options.device != "cpu"
-        entries = tensors.table(self.checkpoint.config).values()
+        entries = tensors.expected_tensors(self.checkpoint.config).values()
         bytes_per_weight = {"F32": 4, "BF16": 2, "FP8": 2 if on_gpu else 1, "FP4": 17 / 32}  # FP4 with its scales
         weight_bytes = sum(math.prod(entry.shape) * bytes_per_weight[entry.format] for entry in entries)
         return limit_to_window(self, Footprint(max_context=self.max_context, weight_bytes=weight_bytes, on_gpu=on_gpu))
@@ -73,8 +73,8 @@ class V4Spec:
     def download(self) -> None:
         """Do nothing. Only a worker needs the weights, and `sizes` fetches them."""
 
-    def needs(self, target: TargetOutline) -> RequiredTensors:
-        return self.checkpoint.needs(target)
+    def required_tensors(self, target: TargetOutline) -> RequiredTensors:
+        return self.checkpoint.required_tensors(target)
 
     def compatibility(self, target: TargetOutline, tokenizer_hash: bytes) -> Compatibility:
         return Compatibility(
@@ -101,7 +101,7 @@ def inside(target_name: str, revision: str | None = None, outline: TargetOutline
 
 def claims(where: str) -> bool:
     try:
-        return has_drafter(described(*_name_and_revision(where)))
+        return has_drafter(read_model_config(*_name_and_revision(where)))
     except ModelConfigError:
         return False
 
@@ -118,14 +118,15 @@ def read(where: str, target: DecoderConfig | TargetSizes) -> V4Spec:
         tap_width=c.tap_width,
         max_depth=max(c.block_size, MAX_REQUESTED_BLOCK_SIZE),
         default_depth=c.block_size,
-        tail=c.tail,
+        sliding_window=c.sliding_window,
         max_context=c.max_context,
     )
 
 
 def load(location: Path, target: TargetOutline, loading: LoadSettings) -> Drafter:
     network, unsharded_config = _load_network(location, target, loading)
-    return blocks.lead(network, unsharded_config, np.arange(unsharded_config.vocab_size, dtype=np.int32), loading)
+    draft_ids = np.arange(unsharded_config.vocab_size, dtype=np.int32)
+    return blocks.build_drafter(network, unsharded_config, draft_ids, loading)
 
 
 def sizes(location: Path) -> V4Config:

@@ -41,7 +41,7 @@ class V4Network(TorchBlockNetwork[Tensor]):
     """The drafter's network, built from the checkpoint's tensors `stored`. With `ranks`, it is one rank's shard.
 
     Its KV cache (`memory`) is a ring buffer of keys [stages, slots, sliding window, head_dim]. RoPE is already applied
-    to them, so their order does not matter. `narrow` gives the experts 8-bit activations on a CPU.
+    to them, so their order does not matter. `int8_activations` gives the experts 8-bit activations on a CPU.
     """
 
     config: V4Config
@@ -53,7 +53,7 @@ class V4Network(TorchBlockNetwork[Tensor]):
         device: str = "cpu",
         dtype: torch.dtype = torch.float32,
         ranks: NetworkRanks | None = None,
-        narrow: bool = False,
+        int8_activations: bool = False,
     ) -> None:
         c = config
         rank, rank_count = (ranks.rank, ranks.size) if ranks else (0, 1)
@@ -67,7 +67,7 @@ class V4Network(TorchBlockNetwork[Tensor]):
         self.device = torch.device(device)
         self.dtype = dtype
         self._all_reduce = ranks.sum_tensor if ranks else lambda whole: whole
-        weights = V4WeightLoader(stored, self.device, dtype, c.design.tile, narrow)
+        weights = V4WeightLoader(stored, self.device, dtype, c.design.tile, int8_activations)
         last_stage_prefix = f"mtp.{c.stages - 1}."
         self._embedding = weights.table(EMBEDDING, self._vocab_shard)
         self._noise_embedding = weights.floats(EMBEDDING, range(c.noise_token_id, c.noise_token_id + 1))
@@ -91,11 +91,11 @@ class V4Network(TorchBlockNetwork[Tensor]):
         signed_frequencies = torch.stack((-inverse_frequencies, inverse_frequencies), -1).flatten()
         self._frequencies = F.pad(signed_frequencies, (c.head_dim - c.rotated, 0)).to(self.device)
         self._rows = torch.arange(c.block_size, device=self.device)
-        self._ring_indices = torch.arange(c.tail, device=self.device)
+        self._ring_indices = torch.arange(c.sliding_window, device=self.device)
 
     def new_memory(self, slots: int, length: int) -> Tensor:
         c = self.config
-        return torch.zeros(c.stages, slots, c.tail, c.head_dim, device=self.device, dtype=self.dtype)
+        return torch.zeros(c.stages, slots, c.sliding_window, c.head_dim, device=self.device, dtype=self.dtype)
 
     def clear(self, memory: Tensor, slot: int) -> None:
         memory[:, slot].zero_()
@@ -103,7 +103,7 @@ class V4Network(TorchBlockNetwork[Tensor]):
     def write_context(self, memory: Tensor, taps: Tensor, slots: Tensor, positions: Tensor) -> None:
         context = rms_norm(self._tap_projection(taps), self.config, self._main_norm).to(self.dtype)
         rotation = self._rotation(positions)
-        indices = positions % self.config.tail
+        indices = positions % self.config.sliding_window
         for stage, ring in zip(self._stages, memory.unbind(), strict=True):
             ring[slots, indices] = stage.attention.keys(context, rotation).to(self.dtype)
 
@@ -125,7 +125,9 @@ class V4Network(TorchBlockNetwork[Tensor]):
     def base_logits(self, hidden: Tensor) -> Tensor:
         return self._head(rms_norm(hidden, self.config, self._norm))
 
-    def steer(self, base: Tensor, hidden: Tensor, previous: Tensor, state: Tensor | None) -> tuple[Tensor, None]:
+    def condition_on_previous(
+        self, base: Tensor, hidden: Tensor, previous: Tensor, state: Tensor | None
+    ) -> tuple[Tensor, None]:
         return base + self._markov_w2(self._markov_w1[previous].float()), None
 
     def confidence_logits(self, hidden: Tensor, previous: Tensor) -> Tensor:

@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 
 from dspark.drafters.deepseek_v4.config import MIN_ABSMAX, V4Config
-from dspark.models.engines.on_torch.triton_trial import objection
+from dspark.models.engines.on_torch.triton_trial import find_triton_obstacle
 
 _FP8_LARGEST = 448.0
 _FP8_MANTISSA_BITS = 3
@@ -63,7 +63,7 @@ def small_steps(c: V4Config, device: torch.device) -> SmallSteps:
             return partial(reference, c)
         trial = 3 * torch.arange(2 * width, device=device).reshape(2, width).sin()
         warning = "the drafter's small steps run on plain torch, in about 800 more kernels a round"
-        has_failed = objection(lambda: kernel()(trial), lambda: reference(c, trial), warning)
+        has_failed = find_triton_obstacle(lambda: kernel()(trial), lambda: reference(c, trial), warning)
         return partial(reference, c) if has_failed else kernel()
 
     rounding = choose(rounded, c.head_dim) if c.rounds_keys else lambda keys: keys

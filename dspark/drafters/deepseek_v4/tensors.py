@@ -39,7 +39,7 @@ def stage_count(names: Iterable[str]) -> int:
     return sum(number.isdecimal() for number in numbers)
 
 
-def table(c: V4Config) -> dict[str, ExpectedV4Tensor]:
+def expected_tensors(c: V4Config) -> dict[str, ExpectedV4Tensor]:
     """Return every tensor that the network reads, except the quantisation scales."""
     d = c.hidden_size
     last_stage_prefix = f"mtp.{c.stages - 1}."

@@ -64,7 +64,7 @@ class Companion:
         """The file on disk, or else its header, if the hub serves byte ranges. Raises ModelConfigError."""
         if self.located is None:
             return GgufFile(self.path)
-        with self.located.named():
+        with self.located.naming_repository_in_errors():
             return GgufFile(self.located.headers() or self.located.download())
 
 
@@ -250,12 +250,12 @@ def _listing(repository: str, commit: str, timeout_marker: Path) -> hub_api.Comm
     would delay every start.
     """
     with suppress(OSError):
-        if 0 <= time.time() - timeout_marker.stat().st_mtime < hub.REMEMBERED_S:
+        if 0 <= time.time() - timeout_marker.stat().st_mtime < hub.FAILURE_CACHE_S:
             return None
     try:
         return hub_api.listing(repository, commit, patient=False)  # no retries, since the model runs without a head
-    except Exception as error:  # as in `hub.explained`
-        if hub_api.diagnosis(error).cause == "silence":  # the request has timed out
+    except Exception as error:  # as in `hub.explaining_errors`
+        if hub_api.classify_error(error).cause == "silence":  # the request has timed out
             with suppress(OSError):  # a cache may be read-only
                 shared_files.put_bytes(timeout_marker, b"")
         return None

@@ -26,7 +26,7 @@ from dspark.drafters.kind import ContextError, DraftChain, DraftOutput
 from dspark.drafters.mtp.network import HeadRows, HeadSizes, Hidden, MtpNetwork, bf16_to_float32
 from dspark.drafters.small_model.contexts import ModelContexts
 from dspark.drafters.small_model.drafter import ModelSlots, estimate_confidence_logit
-from dspark.drafters.small_model.shortlist import RECENT, Shortlist, Shortlists, SlotShortlists
+from dspark.drafters.small_model.shortlist import RECENT_TOKENS, Shortlist, Shortlists, SlotShortlists
 from dspark.models.segments import ForwardResult, Logits, Segment, Taps
 from dspark_proto import EMPTY_DIGEST, prefix_digest
 
@@ -150,7 +150,7 @@ class MtpDrafter(ModelSlots):
     """
 
     works_ahead = False
-    slice_tokens = ROWS_PER_DRAFT_MODEL_TOKEN * ModelSlots.slice_tokens
+    prefill_chunk_tokens = ROWS_PER_DRAFT_MODEL_TOKEN * ModelSlots.prefill_chunk_tokens
 
     def __init__(
         self,
@@ -169,7 +169,7 @@ class MtpDrafter(ModelSlots):
         super().__init__(_Contexts(self._adapter, self._requests, slots, capacity, pool))
         self.draft_ids = np.arange(config.vocab_size, dtype=np.int32)
         self.stop_below = stop_below
-        self.even_passes = config.experts is None
+        self.has_constant_pass_time = config.experts is None
         shortlists = Shortlists(config.vocab_size, shortlist, logit_cost=logit_cost)
         self._shortlists = SlotShortlists(shortlists, self._restrict_logits)
         self._scratch = np.empty(config.vocab_size, "f4")
@@ -197,7 +197,7 @@ class MtpDrafter(ModelSlots):
         request.expects_cached_prefix = False
         request.taps += taps.tobytes()
 
-    def move(self, slot: int, start: int) -> None:
+    def slide_window(self, slot: int, start: int) -> None:
         old_request = self._requests[slot]
         tokens = [old_request.first_token, *self._contexts.text(slot)]
         dropped_count = start - old_request.start
@@ -226,7 +226,7 @@ class MtpDrafter(ModelSlots):
     def begin(self, chains: Sequence[DraftChain]) -> None:
         super().begin(chains)
         self._shortlists.begin_round(
-            {chain.slot: self._contexts.text(chain.slot)[-RECENT:] + chain.tokens for chain in chains}
+            {chain.slot: self._contexts.text(chain.slot)[-RECENT_TOKENS:] + chain.tokens for chain in chains}
         )
 
     def _restrict_logits(self, shortlist: Shortlist) -> None:

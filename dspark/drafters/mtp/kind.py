@@ -64,7 +64,7 @@ class MtpSpec:
     max_depth: int = MAX_DEPTH
     default_depth: int = DEFAULT_DEPTH
     default_support: None = None
-    tail: None = None
+    sliding_window: None = None
     draft_window: int | None = None
     packed_weight_bytes: float | None = None
     companion_path: Path | None = None
@@ -81,7 +81,7 @@ class MtpSpec:
     def download(self) -> None:
         """Do nothing, because a verifier needs only the head's digest."""
 
-    def needs(self, target: TargetOutline) -> RequiredTensors:
+    def required_tensors(self, target: TargetOutline) -> RequiredTensors:
         return required_tensors_of(_find_head(self.location.as_posix(), in_parts=not target.digest_whole_files), target)
 
     def compatibility(self, target: TargetOutline, tokenizer_hash: bytes) -> Compatibility:

@@ -58,7 +58,7 @@ def in_checkpoint(target_config_json: Fields, files: Iterable[Path]) -> dict[str
     raw_tensors = {}
     head_files = files if family.mtp else ()
     for file in head_files:
-        for name, tensor in safetensors_file.raw(file).items():
+        for name, tensor in safetensors_file.map_raw_tensors(file).items():
             leading_part, separator, suffix = name.partition(DRAFTER_PREFIX)
             if separator and leading_part in ("", "model."):
                 module, dot, part = suffix.rpartition(".")

@@ -23,7 +23,7 @@ from dspark.models.config import DecoderConfig
 from dspark.models.engines.engine import ModelEngineOptions
 from dspark.models.engines.footprint import Footprint
 from dspark.models.engines.packed import native_support
-from dspark.models.engines.packed.quantize import in_floats
+from dspark.models.engines.packed.quantize import is_stored_as_floats
 from dspark.models.engines.packed.weights import packed_bytes
 from dspark.models.files.stored_tensor import StoredTensor
 from dspark.models.segments import Logits, Segment, Taps
@@ -122,7 +122,9 @@ def footprint(
 def count_packed_bytes(tensors: Iterable[StoredTensor]) -> float:
     """Return the memory of these tensors on the packed engine, which quantises a head's floats to 8 bits."""
     return sum(
-        math.prod(tensor.shape) * _INT8_WEIGHT_BYTES if in_floats(tensor) else packed_bytes(tensor.kind, tensor.shape)
+        math.prod(tensor.shape) * _INT8_WEIGHT_BYTES
+        if is_stored_as_floats(tensor)
+        else packed_bytes(tensor.kind, tensor.shape)
         for tensor in tensors
     )
 

@@ -151,7 +151,7 @@ class TorchMtp:
         self._head_input = outputs.head_input
         hidden, is_finite = self._hidden_staging.download(outputs.hidden.float(), outputs.is_finite)
         if not is_finite:  # These slots may now hold NaNs, and must be cleared before they are reused.
-            cache.spoiled.update(segment.slot for segment in segments)
+            cache.slots_with_nan.update(segment.slot for segment in segments)
         return hidden
 
     @torch.inference_mode()

@@ -36,7 +36,7 @@ class PackedMtp(PackedNetwork):
     def __init__(
         self, config: DecoderConfig, stored: Mapping[str, StoredTensor], options: ModelEngineOptions, positions: int
     ) -> None:
-        float_tensors = ((name, tensor) for name, tensor in stored.items() if quantize.in_floats(tensor))
+        float_tensors = ((name, tensor) for name, tensor in stored.items() if quantize.is_stored_as_floats(tensor))
         converted_tensors = (
             quantize.quantized(float_tensors, "int8") if options.packed else quantize.expanded(stored.items())
         )
@@ -47,7 +47,7 @@ class PackedMtp(PackedNetwork):
                 "model.layers.", _EMBEDDING, "model.norm.weight", _EMBEDDING if config.tied_embeddings else HEAD
             ),
             positions=positions,
-            narrow=_INT8_INPUT_MATRICES if options.packed else frozenset(),
+            int8_matrices=_INT8_INPUT_MATRICES if options.packed else frozenset(),
             threads=options.threads,
         )
         self.forget_file()
@@ -61,8 +61,8 @@ class PackedMtp(PackedNetwork):
         self._joined_logits = AlignedBuffer(np.float32)
 
     def new_cache(self, slots: int, length: int) -> PackedCache:
-        columns = PANEL_COLUMNS[self.panels.code]
-        return PackedCache(self.config, slots, length, number_bytes=self._kv_element_bytes, columns=columns)
+        columns = PANEL_COLUMNS[self.panels.instruction_set_id]
+        return PackedCache(self.config, slots, length, element_bytes=self._kv_element_bytes, columns=columns)
 
     def copy_kv(self, cache: PackedCache, source: int, slot: int, count: int) -> None:
         cache.copy_rows(source, slot, count)
@@ -93,8 +93,8 @@ class PackedMtp(PackedNetwork):
             lm_head_slice.panels = lm_head.panels + id_range.start * lm_head.column_bytes
             lm_head_slice.out_features = len(id_range)
             matmul_args.y = self._range_logits.address + 4 * start
-            while scratch_bytes := multiply(self.panels.code, matmul_args, self.threads):
-                self._matmul_scratch.lend(matmul_args, scratch_bytes)
+            while scratch_bytes := multiply(self.panels.instruction_set_id, matmul_args, self.threads):
+                self._matmul_scratch.attach_as_scratch(matmul_args, scratch_bytes)
         if rows == 1:  # only the last range can have padding
             return output_buffer[None, :width]
         range_logits = [output_buffer[start:end].reshape(rows, -1) for start, end in pairwise(starts)]

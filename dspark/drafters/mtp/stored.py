@@ -73,7 +73,7 @@ class CheckpointHead:
     def tensors(self) -> dict[str, StoredTensor]:
         names = [name for name in self.files.tensors() if name.startswith(DRAFTER_PREFIX)]
         with add_path_to_errors(self.files.directory):
-            return mtp_tensors.in_checkpoint(self.config_json, self.files.holding(names))
+            return mtp_tensors.in_checkpoint(self.config_json, self.files.fetch_tensors(names))
 
 
 @dataclass(frozen=True, slots=True)

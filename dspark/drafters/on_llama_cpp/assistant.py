@@ -22,7 +22,7 @@ class LlamaAssistantDrafter:
     """A drafter that runs in the target's process, and takes one pass for each draft."""
 
     works_ahead = False
-    even_passes = True
+    has_constant_pass_time = True
 
     def __init__(self, context: DraftContext, beside: ColocatedTarget, vocab_size: int, stop_below: float) -> None:
         self._context = context
@@ -49,7 +49,7 @@ class LlamaAssistantDrafter:
         if taps.size:
             self._last_taps[slot] = bf16_to_float32(taps[-1])
 
-    def move(self, slot: int, start: int) -> None:
+    def slide_window(self, slot: int, start: int) -> None:
         """Do nothing, because the assistant has no KV cache whose window could move."""
 
     def catch_up(self) -> bool:
@@ -60,7 +60,7 @@ class LlamaAssistantDrafter:
         colocated = self._colocated_target
         self._target_places = {}
         for slot in (chain.slot for chain in chains if chain.slot in self._last_taps):
-            slot_and_position = colocated.place(slot)
+            slot_and_position = colocated.locate_slot(slot)
             if slot_and_position is not None:
                 # Drop the target's KV entries of rejected drafts, so that the assistant does not attend to them.
                 colocated.target.free_slot(colocated.cache, *slot_and_position)

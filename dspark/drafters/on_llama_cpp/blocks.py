@@ -32,7 +32,8 @@ class LlamaBlockDrafter:
     A block has its trained size at any draft depth, because its positions attend to each other.
 
     llama.cpp's graph for DSpark conditions each position on the previous position's likeliest token. So DSpark sets
-    `even_passes` to False, because the worker then drafts exactly those tokens, and samples only a chain's last one.
+    `has_constant_pass_time` to False, because the worker then drafts exactly those tokens, and samples only a chain's
+    last one.
     """
 
     stop_below = 0.0
@@ -43,11 +44,11 @@ class LlamaBlockDrafter:
         self._context = context
         self._block_size = block_size(graph)
         self.draft_ids = np.arange(graph.vocab_size, dtype=np.int32)
-        self.even_passes = graph.form is not LlamaDrafterType.DSPARK
+        self.has_constant_pass_time = graph.drafter_type is not LlamaDrafterType.DSPARK
         self._mask_tokens = [graph.file.container.required("tokenizer.ggml.mask_token_id")] * (self._block_size - 1)
         self._first_draft_index = self._block_size - graph.depth
         self._has_confidence_head = "conf_proj.weight" in tensors
-        has_selector = graph.form is LlamaDrafterType.DFLASH and "selector_hidden.weight" in tensors
+        has_selector = graph.drafter_type is LlamaDrafterType.DFLASH and "selector_hidden.weight" in tensors
         self._candidate_count = cast(int, graph.metadata("selector_top_k", 0)) if has_selector else 0
         self._starts: dict[int, int] = {}
         self._ends: dict[int, int] = {}
@@ -57,12 +58,12 @@ class LlamaBlockDrafter:
         self._blocks: dict[int, tuple[Logits, Hidden]] = {}
 
     def open(self, slot: int, scope: Hashable) -> None:
-        self.move(slot, 0)
+        self.slide_window(slot, 0)
 
     def close(self, slot: int) -> None:
-        self.move(slot, 0)
+        self.slide_window(slot, 0)
 
-    def move(self, slot: int, start: int) -> None:
+    def slide_window(self, slot: int, start: int) -> None:
         self._starts[slot] = self._ends[slot] = start
         self._pending = [(span, states) for span, states in self._pending if span.sequence != slot]
         self._context.truncate(slot)

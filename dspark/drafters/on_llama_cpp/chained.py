@@ -191,10 +191,10 @@ class EagleDrafter(MtpDrafter):
         self._tap_ends[slot] = 0
         self._anchors[slot] = {}
 
-    def move(self, slot: int, start: int) -> None:
+    def slide_window(self, slot: int, start: int) -> None:
         self._fill_missing_tokens(slot, start)
         anchors = self._anchors[slot]
-        super().move(slot, start)
+        super().slide_window(slot, start)
         self._tap_ends[slot] = start
         self._anchors[slot] = anchors
 

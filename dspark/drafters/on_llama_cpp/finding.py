@@ -99,7 +99,7 @@ def find_bundled(method: str, model: TargetOutline) -> DrafterFile:
 
 def is_inside(method: str, model: SourceOutline) -> bool:
     """Return whether the model's own GGUF has a drafter of this method."""
-    return method == MTP and model.gguf is not None and graph.form_of(model.gguf) is LlamaDrafterType.HEAD
+    return method == MTP and model.gguf is not None and graph.drafter_type_of(model.gguf) is LlamaDrafterType.HEAD
 
 
 def list_companions(method: str, model: SourceOutline) -> Iterator[companion.Companion]:
@@ -109,7 +109,7 @@ def list_companions(method: str, model: SourceOutline) -> Iterator[companion.Com
 
 def open_companion(method: str, companion_file: companion.Companion) -> DrafterFile:
     """Open a companion file. Raises ModelConfigError, or NoHeadError for an MTP head that llama.cpp does not know."""
-    if graph.form_of(companion_file.file) is None:
+    if graph.drafter_type_of(companion_file.file) is None:
         error_class = NoHeadError if method == MTP else ModelConfigError
         raise error_class(
             f"{companion_file.path} is a GGUF of {graph.architecture_of(companion_file.file)}, and no drafter"
@@ -128,7 +128,8 @@ def _companion_filter(method: str, model: SourceOutline) -> Callable[[GgufFile],
     if model.gguf is not None and graph.architecture_of(model.gguf) in MTP_ARCHITECTURES:
         return partial(companion.is_head_of, model)
     return lambda file: (
-        graph.form_of(file) is LlamaDrafterType.ASSISTANT and (graph.read(file).target_size == model.config.hidden_size)
+        graph.drafter_type_of(file) is LlamaDrafterType.ASSISTANT
+        and (graph.read(file).target_size == model.config.hidden_size)
     )
 
 
@@ -167,7 +168,8 @@ def find_standalone(where: str) -> DrafterFile | None:
     located = hub.locate(where)
     if located.is_whole:
         return DrafterFile(GgufFile(located.path)) if is_gguf(located.path) else None
-    with suppress(ModelConfigError), located.named():  # Reading the whole file below reports the error.
+    # Reading the whole file below reports the error.
+    with suppress(ModelConfigError), located.naming_repository_in_errors():
         if header := located.headers():
             return DrafterFile(GgufFile(header), located=located)
     return DrafterFile(GgufFile(located.download()))

@@ -51,7 +51,7 @@ class LlamaDrafterGraph:
 
     file: GgufFile
     architecture: str
-    form: LlamaDrafterType
+    drafter_type: LlamaDrafterType
     blocks: range
     """The numbers of the file's blocks that belong to the drafter."""
     taps: tuple[int, ...]
@@ -67,12 +67,12 @@ class LlamaDrafterGraph:
     @property
     def is_head(self) -> bool:
         """Whether llama.cpp treats the drafter as an MTP head."""
-        return self.form in (LlamaDrafterType.HEAD, LlamaDrafterType.ASSISTANT)
+        return self.drafter_type in (LlamaDrafterType.HEAD, LlamaDrafterType.ASSISTANT)
 
     @property
     def in_passes(self) -> bool:
         """Whether the drafter takes one pass for each draft, rather than one for a whole block."""
-        return self.form not in (LlamaDrafterType.DSPARK, LlamaDrafterType.DFLASH)
+        return self.drafter_type not in (LlamaDrafterType.DSPARK, LlamaDrafterType.DFLASH)
 
     @property
     def includes_target(self) -> bool:
@@ -108,7 +108,7 @@ class LlamaDrafterGraph:
 
     def position_bytes(self, setup: LlamaLoadSettings) -> int:
         """Return the bytes of KV cache for each position. MLA needs less, because its values are part of its keys."""
-        if self.form is LlamaDrafterType.ASSISTANT:
+        if self.drafter_type is LlamaDrafterType.ASSISTANT:
             return 0
         kv_heads = self._max_over_layers("attention.head_count_kv", 1)
         default_key_length = self._max_over_layers("embedding_length", 0) // max(self.heads, 1)
@@ -125,12 +125,12 @@ class LlamaDrafterGraph:
         for field, expected in (("hidden_size", self.target_size), ("vocab_size", self.vocab_size)):
             if expected != getattr(target, field):
                 raise ModelConfigError(
-                    f"the {self.form.value} in {self.file.path} is for a model with {field} {expected}, and the "
-                    f"target has {getattr(target, field)}: name the drafter that was made for this target"
+                    f"the {self.drafter_type.value} in {self.file.path} is for a model with {field} {expected}, and "
+                    f"the target has {getattr(target, field)}: name the drafter that was made for this target"
                 )
         if missing_layers := [layer for layer in self.taps if layer != FINAL_NORM and layer >= target.layers]:
             raise ModelConfigError(
-                f"the {self.form.value} in {self.file.path} reads layers {missing_layers}, "
+                f"the {self.drafter_type.value} in {self.file.path} reads layers {missing_layers}, "
                 f"and the target has {target.layers}: name the drafter that was made for this target"
             )
 
@@ -143,7 +143,7 @@ def architecture_of(file: GgufFile) -> str:
     return str(file.container.required("general.architecture"))
 
 
-def form_of(file: GgufFile) -> LlamaDrafterType | None:
+def drafter_type_of(file: GgufFile) -> LlamaDrafterType | None:
     """Return the type of the drafter in a GGUF, or None if it has none that llama.cpp can run."""
     architecture = architecture_of(file)
     tensors = file.container.tensors
@@ -158,7 +158,7 @@ def read(file: GgufFile) -> LlamaDrafterGraph:
     """Describe the drafter in a GGUF. Raises ModelConfigError."""
     architecture = architecture_of(file)
     container = file.container
-    if (form := form_of(file)) is None:
+    if (form := drafter_type_of(file)) is None:
         raise ModelConfigError(f"{file.path} is a GGUF of {architecture}, in which llama.cpp finds no drafter")
     container.check_llama_cpp_formats()
 

@@ -73,10 +73,10 @@ class GraphSpec:
     default_support: None = None
 
     @property
-    def tail(self) -> int | None:
+    def sliding_window(self) -> int | None:
         """The attention's sliding window, if the packed engine supports the drafter and no `draft_window` is set."""
         # It would change how a `draft_window` slides, and the peer may be an earlier release that reports none.
-        return self.packed.config.tail if self.packed and self.draft_window is None else None
+        return self.packed.config.sliding_window if self.packed and self.draft_window is None else None
 
     @property
     def vocab_size(self) -> int:
@@ -108,9 +108,9 @@ class GraphSpec:
         return self.graph.in_passes
 
     @property
-    def words(self) -> str:
+    def description(self) -> str:
         """A phrase for messages that describes a drafter which is bundled with the target."""
-        return f"{self.graph.form.value} in the target's {self.found.place}"
+        return f"{self.graph.drafter_type.value} in the target's {self.found.place}"
 
     @property
     def pinned_location(self) -> Path:
@@ -118,7 +118,8 @@ class GraphSpec:
         if not self.found.place or self.found.model is not None:
             return self.location
         # Without the prefix, a file that also has a model's layers would be taken for a draft model.
-        return Path(f"{mtp.PREFIX}{self.found.path}") if self.graph.form is LlamaDrafterType.HEAD else self.found.path
+        is_head = self.graph.drafter_type is LlamaDrafterType.HEAD
+        return Path(f"{mtp.PREFIX}{self.found.path}") if is_head else self.found.path
 
     @property
     def is_pending_companion(self) -> bool:
@@ -132,7 +133,7 @@ class GraphSpec:
 
     def check_runs_in_worker(self) -> None:
         """Raise ModelConfigError unless the drafter can run in another process than its target."""
-        if self.graph.form is LlamaDrafterType.ASSISTANT:
+        if self.graph.drafter_type is LlamaDrafterType.ASSISTANT:
             raise ModelConfigError(
                 f"{self.location} is Gemma 4's assistant, which reads the target's cache, so no worker can run it: use "
                 f"`dspark serve --engine {LLAMA}` with one of --workers, or name another drafter"
@@ -177,7 +178,7 @@ class GraphSpec:
     def check_library(self) -> None:
         """Raise ModelConfigError unless llama.cpp is installed."""
         if reason := llama_install.obstacle():
-            message = f"the {self.graph.form.value} {self.location} needs the engine {LLAMA}, but {reason}"
+            message = f"the {self.graph.drafter_type.value} {self.location} needs the engine {LLAMA}, but {reason}"
             if self.packed_obstacle:
                 message += f"; the packed engine refuses it, because {self.packed_obstacle}"
             raise ModelConfigError(message)
@@ -188,7 +189,7 @@ class GraphSpec:
         The child reads the whole file, so this is skipped unless the page cache can keep that for the real load.
         """
         paths = gguf_paths(self.graph.file.path)
-        is_mtp_head = self.graph.form is LlamaDrafterType.HEAD
+        is_mtp_head = self.graph.drafter_type is LlamaDrafterType.HEAD
         if is_mtp_head and sum(path.stat().st_size for path in paths) < host_memory.free_bytes():
             probe.try_head(paths[0], file_digest(paths))
 
@@ -202,7 +203,7 @@ class GraphSpec:
         if self.found.located is not None:
             self.found.located.download()
 
-    def needs(self, target: TargetOutline) -> RequiredTensors:
+    def required_tensors(self, target: TargetOutline) -> RequiredTensors:
         self.check_runs_in_worker()
         self.download()
         drafter = self.graph
@@ -213,7 +214,8 @@ class GraphSpec:
         is_target_tensor = tensor_filter(
             target, [OUTSIDE_LAYERS[standalone.source_of(name, target)] for name in borrowed_names]
         )
-        return RequiredTensors(self.found.path, drafter.reads, is_target_tensor, drafter.form is LlamaDrafterType.HEAD)
+        is_head = drafter.drafter_type is LlamaDrafterType.HEAD
+        return RequiredTensors(self.found.path, drafter.reads, is_target_tensor, is_head)
 
     def compatibility(self, target: TargetOutline, tokenizer_hash: bytes) -> Compatibility:
         self.download()
@@ -241,7 +243,7 @@ def claims(where: str) -> bool:
             return finding.may_bundle(*finding.open_bundling_model(where))
         if finding.names_bundled(where):
             return True
-        if (drafter := finding.find_standalone(where)) and (form := graph.form_of(drafter.file)):
+        if (drafter := finding.find_standalone(where)) and (form := graph.drafter_type_of(drafter.file)):
             has_native_mtp = finding.has_native_mtp(drafter.file)
             return form is not LlamaDrafterType.HEAD or (companion.is_companion(drafter.file) and not has_native_mtp)
     return False
@@ -300,9 +302,9 @@ def load(location: Path, target: TargetOutline, settings: LoadSettings) -> Draft
     if settings.group is not None:
         sizes(location)  # raises the error for tensor parallelism
     spec = read(location.as_posix(), target.config)
-    if settings.beside is None:
+    if settings.colocated_target is None:
         spec.check_runs_in_worker()
-    runs_packed = settings.beside is None and spec.runs_packed(settings.options)
+    runs_packed = settings.colocated_target is None and spec.runs_packed(settings.options)
     if not runs_packed:
         spec.check_library()
     if spec.found.located is not None:
@@ -325,11 +327,11 @@ def follow(location: Path, target: TargetOutline, settings: LoadSettings) -> Non
 
 
 def _build_spec(where: str, drafter_file: DrafterFile, target: DecoderConfig | TargetSizes) -> GraphSpec:
-    with drafter_file.located.named() if drafter_file.located else nullcontext():
+    with drafter_file.located.naming_repository_in_errors() if drafter_file.located else nullcontext():
         drafter = graph.read(drafter_file.file)
         drafter.check_target(target)
     ignored.warn_of_fields(drafter_file.file.path, known_keys.ignored_keys(drafter))
-    draft_window = MIN_DRAFT_WINDOW if drafter.form is LlamaDrafterType.ASSISTANT else None  # it reads one tap
+    draft_window = MIN_DRAFT_WINDOW if drafter.drafter_type is LlamaDrafterType.ASSISTANT else None  # it reads one tap
     spec = GraphSpec(Path(where), drafter_file, drafter, 2 * target.vocab_size * target.hidden_size, draft_window)
     if drafter.in_passes:
         return spec

@@ -85,7 +85,7 @@ def _max_batch_tokens(graph: LlamaDrafterGraph) -> int:
     if not graph.in_passes:
         return max(_BATCH_TOKENS_WITH_LOGITS, block_size(graph))
     by_form = {LlamaDrafterType.HEAD: DEFAULT_MICRO_BATCH_TOKENS, LlamaDrafterType.ASSISTANT: _ASSISTANT_BATCH_TOKENS}
-    return by_form.get(graph.form, _BATCH_TOKENS_WITH_LOGITS)
+    return by_form.get(graph.drafter_type, _BATCH_TOKENS_WITH_LOGITS)
 
 
 def footprint(
@@ -136,14 +136,14 @@ def load(graph: LlamaDrafterGraph, target: TargetOutline, loading: LoadSettings)
     """Load the drafter's weights, and create its context. Raises ModelConfigError."""
     model = _load_model(graph, target, loading)
     slots = loading.slots
-    beside = loading.beside
+    beside = loading.colocated_target
     target_context = beside.cache.context if beside else None
     max_tokens = _max_batch_tokens(graph)
     stop_below = loading.stop_below
     if stop_below is None:
         # Drafts that stop early are padded, which the server understands only from a drafter that taps the final norm.
         stop_below = STOP_BELOW if graph.is_head else 0.0
-    if graph.form is LlamaDrafterType.ASSISTANT:
+    if graph.drafter_type is LlamaDrafterType.ASSISTANT:
         assert beside is not None
         assert target_context is not None
         context = _new_head_context(model, beside.cache.slots, target_context.cells, max_tokens, target_context)
@@ -162,7 +162,7 @@ def load(graph: LlamaDrafterGraph, target: TargetOutline, loading: LoadSettings)
     slot_length = loading.length + MAX_PASSES
     shortlist = 0  # These drafters compute logits for the whole vocabulary.
     drafter: MtpDrafter
-    if graph.form is LlamaDrafterType.EAGLE:
+    if graph.drafter_type is LlamaDrafterType.EAGLE:
         context = library.DraftContext(model, slots + 1, kv_cells, max_tokens=max_tokens, target=target_context)
         eagle = EagleNetwork(context, encoder_sequence=slots)
         drafter = EagleDrafter(eagle, sizes, slots, slot_length, stop_below, shortlist, loading.pool)
@@ -174,9 +174,9 @@ def load(graph: LlamaDrafterGraph, target: TargetOutline, loading: LoadSettings)
     # The drafter prefills one slice for each pass of the target, so a slice must be as long as the target's chunk.
     if beside:
         target_setup = cast("LlamaCppTarget", beside.target).model.setup
-        drafter.slice_tokens = max(GPU_PREFILL_CHUNK_TOKENS, target_setup.micro_batch_tokens)
+        drafter.prefill_chunk_tokens = max(GPU_PREFILL_CHUNK_TOKENS, target_setup.micro_batch_tokens)
     elif model.on_gpu:
-        drafter.slice_tokens = GPU_PREFILL_CHUNK_TOKENS
+        drafter.prefill_chunk_tokens = GPU_PREFILL_CHUNK_TOKENS
     return drafter
 
 
@@ -192,7 +192,7 @@ def _new_head_context(
 def _load_model(graph: LlamaDrafterGraph, target: TargetOutline, loading: LoadSettings) -> library.LlamaWeights:
     """Load the drafter's weights. A separate file's weights go to the device that has the target's LM head."""
     setup = setup_of(loading.options)
-    beside = loading.beside
+    beside = loading.colocated_target
     target_model = cast("LlamaCppTarget", beside.target).model if beside else None
     if target_model is not None and is_inside(graph, target):
         return target_model.with_cache_types(setup)

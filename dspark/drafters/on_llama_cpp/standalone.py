@@ -72,7 +72,7 @@ def temporary_gguf(graph: LlamaDrafterGraph, target: TargetOutline) -> Iterator[
     except OSError as error:
         total_bytes = sum(data.nbytes for *_, data in tensors.values())
         raise ModelConfigError(
-            f"the {graph.form.value} needs {total_bytes / 1e9:.1f} GB in {folder} while it loads "
+            f"the {graph.drafter_type.value} needs {total_bytes / 1e9:.1f} GB in {folder} while it loads "
             f"({error.strerror}): make room there, or set XDG_CACHE_HOME"
         ) from None
 

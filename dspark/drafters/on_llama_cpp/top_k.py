@@ -44,7 +44,7 @@ def should_select(model: LlamaWeights) -> bool:
 
 def prepare_round(context: DraftContext, chains: Sequence[DraftChain]) -> None:
     """Stop selecting if a request needs dense distributions. It stays off, since each switch plans the graphs anew."""
-    if any(chain.policy.support == SupportPolicy.DENSE and not chain.policy.certain for chain in chains):
+    if any(chain.policy.support == SupportPolicy.DENSE and not chain.policy.is_one_hot for chain in chains):
         context.stop_selecting()
 
 

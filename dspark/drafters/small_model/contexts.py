@@ -24,7 +24,7 @@ from dspark.drafters.small_model.branches import MAX_TREE_TOKENS, DraftTreeBranc
 from dspark.models.message_ends import message_ends
 from dspark.models.rollback import RollbackTracker
 from dspark.models.segments import ForwardResult, Logits, RecurrentTarget, Segment
-from dspark.process.hardware.device_health import if_memory_allows
+from dspark.process.hardware.device_health import try_kv_transfer
 
 MAX_STATES_PER_LINE = 3
 """The maximum number of state checkpoints in a line."""
@@ -275,7 +275,7 @@ class ModelContexts:
         self._tracker.reset(line.number)
         start = _last_checkpoint(line, position)
         model = cast(RecurrentTarget, self._model)
-        if start and not if_memory_allows(model.restore_state, self.cache, line.states[start], line.number):
+        if start and not try_kv_transfer(model.restore_state, self.cache, line.states[start], line.number):
             start = 0
             line.states = {}
         self._tracker.record_restore(line.number, start)
@@ -300,7 +300,7 @@ class ModelContexts:
     def _save_state(self, line: _Line, position: int) -> None:
         while len(line.states) >= MAX_STATES_PER_LINE:
             del line.states[next(iter(line.states))]
-        state = if_memory_allows(cast(RecurrentTarget, self._model).save_state, self.cache, line.number, position)
+        state = try_kv_transfer(cast(RecurrentTarget, self._model).save_state, self.cache, line.number, position)
         if state is not None:
             line.states[position] = state
 
@@ -380,7 +380,7 @@ class ModelContexts:
                     self._tracker.reset(line.number)
                 if prefix_length and self._pool is not None:
                     self._evict_for({source: 0, line: prefix_length})
-                if prefix_length and if_memory_allows(
+                if prefix_length and try_kv_transfer(
                     self._model.copy_kv, self.cache, source.number, line.number, prefix_length
                 ):
                     line.tokens = context.text[:prefix_length]

@@ -21,13 +21,13 @@ from dspark.drafters.small_model.branches import MAX_TREE_TOKENS
 from dspark.drafters.small_model.contexts import ModelContexts
 from dspark.drafters.small_model.lookup import guess_continuation
 from dspark.drafters.small_model.ngram_guesses import NgramGuesser
-from dspark.drafters.small_model.shortlist import RECENT, SlotShortlists
+from dspark.drafters.small_model.shortlist import RECENT_TOKENS, SlotShortlists
 from dspark.models.segments import Logits, Taps
 
 ROUND_BACKLOG = 384
 """The maximum number of tokens that a round prefills before it drafts, for all its requests together."""
 GPU_PREFILL_CHUNK_TOKENS = 512
-"""The value of `ModelSlots.slice_tokens` on a GPU."""
+"""The value of `ModelSlots.prefill_chunk_tokens` on a GPU."""
 GREEDY_CALIBRATION = (0.35, 1.35)
 SAMPLED_CALIBRATION = (0.25, 0.76)
 """The offset and slope that map the top token's log-odds to the log-odds of its acceptance. They are a logistic fit
@@ -48,7 +48,7 @@ class ModelSlots:
     """Whether a pass for a single request also scores the tokens that prompt lookup guesses, to save later passes."""
     ngram_guesser: NgramGuesser | None = None
     """A better source of those guesses, if dspark has a corpus in the draft model's vocabulary."""
-    slice_tokens = 32
+    prefill_chunk_tokens = 32
     """The size of a prefill chunk: enough for the matmuls to run at full speed, but too small to delay a round."""
 
     def __init__(self, contexts: ModelContexts) -> None:
@@ -75,7 +75,7 @@ class ModelSlots:
             slot = next(iter(self._prefill_queue))
             del self._prefill_queue[slot]
             if self._contexts.backlog(slot):
-                self._contexts.compute(slot, self.slice_tokens)
+                self._contexts.compute(slot, self.prefill_chunk_tokens)
                 self._prefill_queue[slot] = None
                 return True
         return False
@@ -88,7 +88,7 @@ class ModelSlots:
                 self._unready.discard(slot)
                 # The next forward pass prefills the backlog. But a round that was drafted ahead may run no pass, so a
                 # long backlog stays queued, or it would delay the following round.
-                if backlog <= self.slice_tokens:
+                if backlog <= self.prefill_chunk_tokens:
                     self._prefill_queue.pop(slot, None)
             else:
                 self._unready.add(slot)
@@ -103,7 +103,7 @@ class ModelDrafter(ModelSlots):
     `vocab_size` is the draft model's, and it drafts only the first `draft_vocab_size` ids. `shortlists` restrict the LM
     head to likely tokens. A chain ends once the probability that all of it is accepted falls below `stop_below`.
     `ngram_stop_below` replaces that threshold in a round whose drafts the `ngram_guesser` makes cheaper.
-    `even_passes` says that a forward pass takes the same time for any token.
+    `has_constant_pass_time` says that a forward pass takes the same time for any token.
     """
 
     def __init__(
@@ -113,7 +113,7 @@ class ModelDrafter(ModelSlots):
         draft_vocab_size: int,
         stop_below: float,
         *,
-        even_passes: bool = True,
+        has_constant_pass_time: bool = True,
         shortlists: SlotShortlists | None = None,
         ngram_stop_below: float | None = None,
     ) -> None:
@@ -122,7 +122,7 @@ class ModelDrafter(ModelSlots):
         self.stop_below = stop_below
         self._usual_stop_below = stop_below
         self._ngram_stop_below = ngram_stop_below
-        self.even_passes = even_passes
+        self.has_constant_pass_time = has_constant_pass_time
         self._vocab_size = vocab_size
         self._shortlists = shortlists
         self._guessed_logits: dict[tuple[int, ...], Logits] = {}  # the rows of the last pass, by slot and chain
@@ -138,7 +138,7 @@ class ModelDrafter(ModelSlots):
         text += self._embeddable(tokens[len(text) + self._dropped_counts[slot] - first :])
         self._prefill_queue[slot] = None
 
-    def move(self, slot: int, start: int) -> None:
+    def slide_window(self, slot: int, start: int) -> None:
         """Drop tokens after the opening, until the slot has dropped `start` tokens in all."""
         del self._contexts.text(slot)[self._opening : self._opening + start - self._dropped_counts[slot]]
         self._dropped_counts[slot] = start
@@ -148,13 +148,13 @@ class ModelDrafter(ModelSlots):
         super().begin(chains)
         self._guessed_logits.clear()
         if self.ngram_guesser and self._ngram_stop_below is not None:
-            # N-gram guesses serve a single request that sends no distributions. Working ahead (`remember`) has its own
+            # N-gram guesses serve a single request that sends no distributions. A chain that `works_ahead` has its own
             # rule for the drafts beyond `stop_below`.
-            uses_ngrams = len(chains) == 1 and chains[0].policy.ids_only and not chains[0].remember
+            uses_ngrams = len(chains) == 1 and chains[0].policy.ids_only and not chains[0].works_ahead
             self.stop_below = self._ngram_stop_below if uses_ngrams else self._usual_stop_below
         if self._shortlists:
             recent_tokens = {
-                chain.slot: self._contexts.text(chain.slot)[-RECENT:] + self._embeddable(chain.tokens)
+                chain.slot: self._contexts.text(chain.slot)[-RECENT_TOKENS:] + self._embeddable(chain.tokens)
                 for chain in chains
             }
             self._shortlists.begin_round(recent_tokens)

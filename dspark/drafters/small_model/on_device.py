@@ -32,16 +32,16 @@ class DeviceModelDrafter(rules.ModelDrafter):
     """
 
     works_ahead = False
-    eager_because = None
-    slice_tokens = rules.GPU_PREFILL_CHUNK_TOKENS
+    eager_reason = None
+    prefill_chunk_tokens = rules.GPU_PREFILL_CHUNK_TOKENS
 
     def __init__(
         self, model: TorchTarget, draft_vocab_size: int, slots: int, capacity: int, stop_below: float, depth: int
     ) -> None:
         contexts = ModelContexts(model, slots, capacity, spare=1)
         description = model.description
-        even_passes = description.even_passes
-        super().__init__(contexts, description.vocab_size, draft_vocab_size, stop_below, even_passes=even_passes)
+        vocab_size, is_constant = description.vocab_size, description.has_constant_pass_time
+        super().__init__(contexts, vocab_size, draft_vocab_size, stop_below, has_constant_pass_time=is_constant)
         self._network = model.network
         self._padding_line = slots
         self._cache: KVCache = self._contexts.cache
@@ -78,12 +78,12 @@ class DeviceModelDrafter(rules.ModelDrafter):
     def upload(self, batch: int) -> None:
         self.buffers.upload(batch)
 
-    def first(self, shape: GpuRoundShape) -> None:
+    def predict_first(self, shape: GpuRoundShape) -> None:
         _, records = self.buffers.records(shape.batch)
         positions = torch.stack([(records[:, ANCHOR_POSITION] - 1).clamp(min=0), records[:, ANCHOR_POSITION]], dim=1)
         self._run_pass(shape, records[:, LINE], records[:, PREVIOUS_TOKEN : ANCHOR + 1], positions)
 
-    def next(self, shape: GpuRoundShape) -> None:
+    def predict_next(self, shape: GpuRoundShape) -> None:
         """Run the pass for the next draft. A chain that is shorter than the batch's longest continues as padding."""
         buffers = self.buffers
         _, records = self.buffers.records(shape.batch)

@@ -17,7 +17,7 @@ from msgspec.msgpack import Decoder
 from dspark.drafters.small_model.contexts import DraftingModel
 from dspark.models.segments import ForwardResult, RecurrentTarget, Segment
 from dspark.parallel.group import RankGroup
-from dspark.sampling.draft_shards import merge_best
+from dspark.sampling.draft_shards import merge_top_k
 from dspark.sampling.target_shards import VocabularyShards
 
 
@@ -133,4 +133,4 @@ class ShardedModel:
                     self._logits = np.empty((len(logit_rows), self._logits.shape[1]), np.float32)
                 # The confidence needs a softmax over the whole row, so gather all logits (0), with no extra id (-1).
                 for shard_row, merged_row in zip(shard_logits, self._logits, strict=False):
-                    merge_best(self._group, self._shards, shard_row, 0, -1, merged_row)
+                    merge_top_k(self._group, self._shards, shard_row, 0, -1, merged_row)

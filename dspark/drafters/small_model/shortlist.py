@@ -22,7 +22,7 @@ from dspark.models.segments import Logits
 
 DEFAULT_LEADING_IDS = 32_768
 """The default number of leading ids in every shortlist, if the vocabulary is more than twice as large."""
-RECENT = 512
+RECENT_TOKENS = 512
 """The number of a text's last tokens whose pages join its shortlist."""
 FALLBACK_TOKENS = 64
 FALLBACK_PAGES = 5
@@ -83,7 +83,7 @@ class Shortlists:
         is_trailing = starts > vocab_size - 2 * self._page_size
         self.minimal = self._from_pages(is_leading | is_trailing)
 
-    def after(self, recent: Sequence[int], previous: Shortlist) -> Shortlist:
+    def choose(self, recent: Sequence[int], previous: Shortlist) -> Shortlist:
         """Return the shortlist for the token after `recent`. This is the object `previous` if nothing has changed."""
         pages = self.minimal.pages.copy()
         tokens = np.array(recent, np.int64)
@@ -165,7 +165,7 @@ class SlotShortlists:
     def begin_round(self, recent_by_slot: Mapping[int, Sequence[int]]) -> None:
         """Choose the shortlists of these slots from their recent tokens. They hold until a slot's next round."""
         for slot, recent in recent_by_slot.items():
-            self._by_slot[slot] = self._shortlists.after(recent, self.of(slot))
+            self._by_slot[slot] = self._shortlists.choose(recent, self.of(slot))
         self._computed_slots.clear()
         self.prepare_pass(recent_by_slot)
 

@@ -5,8 +5,8 @@ target token, and yields a *question* whenever it needs the draft model's distri
 tokens that follow the text's finished words. This module batches those questions into forward passes, and caches the
 answers, so a pass that looks ahead for one draft is also the first pass of the next.
 
-The number of passes for a draft depends on its text (`even_passes` is false). With rejection sampling, only the last
-draft of a round is then sampled, after all passes, so that the time does not depend on a sampled token.
+The number of passes for a draft depends on its text (`has_constant_pass_time` is false). With rejection sampling, only
+the last draft of a round is then sampled, after all passes, so that the time does not depend on a sampled token.
 
 `dspark.drafters.kind.HostDrafter` describes the methods. A *slot* holds one request, a *chain* is its drafts in a
 round, and a *shortlist* is the part of the vocabulary for which logits are computed.
@@ -22,7 +22,7 @@ from dspark.drafters.kind import DraftChain, DraftOutput
 from dspark.drafters.small_model.contexts import ModelContexts
 from dspark.drafters.small_model.drafter import MAX_LOG_ODDS, ROUND_BACKLOG, ModelSlots
 from dspark.drafters.small_model.lookup import guess_continuation
-from dspark.drafters.small_model.shortlist import RECENT, SlotShortlists
+from dspark.drafters.small_model.shortlist import RECENT_TOKENS, SlotShortlists
 from dspark.drafters.translation.next_token import (
     MAX_LOOK_AHEAD_PASSES,
     Distribution,
@@ -76,7 +76,7 @@ class _DistributionCache:
 class TranslatingDrafter(ModelSlots):
     """Drafts target tokens with a model that has another tokenizer. `DrafterSlots` explains the attributes."""
 
-    even_passes = False
+    has_constant_pass_time = False
 
     def __init__(
         self,
@@ -113,7 +113,7 @@ class TranslatingDrafter(ModelSlots):
         self._views[slot].add(first, tokens)
         self._prefill_queue[slot] = None
 
-    def move(self, slot: int, start: int) -> None:
+    def slide_window(self, slot: int, start: int) -> None:
         """Do nothing, because a `TranslatedText` slides by itself when the drafter's tokens fill it."""
 
     def catch_up(self) -> bool:
@@ -139,7 +139,7 @@ class TranslatingDrafter(ModelSlots):
         for chain in chains:
             view = self._views[chain.slot]
             tail, _ = view.tail(chain.tokens)
-            recent_tokens[chain.slot] = [*view.draft_tokens[-RECENT:], *tail]
+            recent_tokens[chain.slot] = [*view.draft_tokens[-RECENT_TOKENS:], *tail]
         shortlists.begin_round(recent_tokens)
         for slot, shortlist in previous_shortlists.items():
             if shortlists.of(slot) is not shortlist:

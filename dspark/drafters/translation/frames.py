@@ -93,13 +93,13 @@ class FrameTranslator:
         tokens = list(self._turns[role, is_first] if role else bos_tokens)
         for marker, text in parts:
             if marker in _CALL_MARKERS or (marker in _REASONING_MARKERS and self._has_reasoning):
-                tokens += self._draft.spell(_CALL_MARKERS.get(marker) or _REASONING_MARKERS[marker])
+                tokens += self._draft.encode_bytes(_CALL_MARKERS.get(marker) or _REASONING_MARKERS[marker])
             elif role:
                 continue  # The draft model's own turn header replaces this marker and its text.
             elif marker in self._draft_controls and not (is_first and (self._draft_controls[marker],) == self.start):
                 tokens.append(self._draft_controls[marker])
             if "channel" not in marker:
-                tokens += self._draft.spell(text)
+                tokens += self._draft.encode_bytes(text)
         return tuple(tokens)
 
     def _parts(self, frame: Sequence[int]) -> list[tuple[str, bytes]]:

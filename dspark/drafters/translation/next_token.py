@@ -166,7 +166,7 @@ class NextTokenEstimator:
         return is_token and bool(self._last_piece)
 
     def _absorbs_last_token(self, text: bytes) -> bool:
-        return bool(self._last_piece) and self._target.pieces[self._target.spell(text)[0]] != self._last_piece
+        return bool(self._last_piece) and self._target.pieces[self._target.encode_bytes(text)[0]] != self._last_piece
 
     def _look_ahead(
         self,
@@ -210,5 +210,5 @@ class NextTokenEstimator:
         """
         longest = self._target.longest_prefix_token(text)
         if longest is None or (is_exact and text.decode(errors="ignore").encode() == text):
-            return self._target.spell(text)[0]
+            return self._target.encode_bytes(text)[0]
         return longest

@@ -12,7 +12,7 @@ from typing import NamedTuple
 from dspark.drafters.translation.frames import FrameTranslator
 from dspark.drafters.translation.vocabulary import TranslationVocabulary
 
-LONG_WORD = 48
+LONG_WORD_BYTES = 48
 """The number of bytes after which text without spaces is cut between two visible characters."""
 MAX_WORD_BYTES = 144
 """The number of bytes after which text is cut anywhere."""
@@ -56,7 +56,8 @@ class WordTranslator:
         """Return the draft model's tokens for a word."""
         if word.text is None:
             return self.frames.translate(word.tokens, word.is_first)
-        return (*self.frames.start, *self.draft.spell(word.text)) if word.is_first else self.draft.spell(word.text)
+        tokens = self.draft.encode_bytes(word.text)
+        return (*self.frames.start, *tokens) if word.is_first else tokens
 
 
 def _is_word_boundary(text: bytes, piece: bytes) -> bool:
@@ -66,7 +67,7 @@ def _is_word_boundary(text: bytes, piece: bytes) -> bool:
         return False
     if piece[0] == _SPACE:
         return len(piece) > 1 and not piece[1:2].isspace()
-    return len(text) >= LONG_WORD and not piece[:1].isspace() and piece[0] not in _UTF8_CONTINUATION_BYTES
+    return len(text) >= LONG_WORD_BYTES and not piece[:1].isspace() and piece[0] not in _UTF8_CONTINUATION_BYTES
 
 
 class TranslatedText:

@@ -27,7 +27,7 @@ class TranslationVocabulary:
     `pieces` holds the bytes of each id, and is empty for control tokens and padding. `controls` holds the text of each
     control token. For a target, a `TokenTable` that can encode may replace the tokenizer.
 
-    `ids` maps a piece to its token. `spell` and `longest_prefix_token` are cached forms of the private methods.
+    `ids` maps a piece to its token. `encode_bytes` and `longest_prefix_token` are cached forms of the private methods.
     """
 
     def __init__(self, tokenizer: ChatTokenizer | TokenTable, size: int) -> None:
@@ -40,7 +40,7 @@ class TranslationVocabulary:
             # Of two tokens with the same bytes the later is the usual one: SentencePiece's single bytes come first.
             self.ids = {piece: token for token, piece in enumerate(self.pieces) if piece}
         self._max_piece_bytes = max(map(len, self.ids))
-        self.spell = lru_cache(_CACHED_WORDS)(self._spell)
+        self.encode_bytes = lru_cache(_CACHED_WORDS)(self._spell)
         self.longest_prefix_token = lru_cache(_CACHED_WORDS)(self._longest_prefix_token)
 
     def _spell(self, data: bytes) -> tuple[int, ...]:
@@ -58,9 +58,9 @@ class TranslationVocabulary:
 
         Some tokenizers split line breaks and tabs before a word, but merge them at the end of a text.
         """
-        if data.endswith((b"\n", b"\t")) and self.pieces[(tokens := self.spell(data + b"a"))[-1]] == b"a":
+        if data.endswith((b"\n", b"\t")) and self.pieces[(tokens := self.encode_bytes(data + b"a"))[-1]] == b"a":
             return tokens[:-1]
-        return self.spell(data)
+        return self.encode_bytes(data)
 
     def _encode(self, text: str, data: bytes) -> list[int]:
         """Encode `text` as the model saw it in training. Return [] if that alters it, or gives a control token.

@@ -263,7 +263,7 @@ class ModelEngine(ABC):
         if self.choice_reason:
             logger.info("%s runs on the engine %s, because %s", self.source.name, self.name, self.choice_reason)
         suppressed_ids = self.source.suppressed_ids() if self.options.role == "verifier" else ()
-        return self._finish_load(self._load(positions, share), suppressed_ids, share.predicted if share else None)
+        return self._finish_load(self._load(positions, share), suppressed_ids, share.lm_head_rows if share else None)
 
     def _finish_load(self, model: Target, suppressed: Sequence[int], predicted: range | None = None) -> Target:
         """Close the files, name the model's layout, and keep it from giving the `suppressed` tokens.

@@ -142,7 +142,7 @@ def compact_bytes_per_token(config: DecoderConfig, *, narrow: bool = True) -> in
     return config.layers * sums_per_layer * config.hidden_size // BLOCK * block_bytes
 
 
-def in_blocks(config: DecoderConfig | DrafterSizes, size: int) -> bool:
+def divides_into_whole_blocks(config: DecoderConfig | DrafterSizes, size: int) -> bool:
     """Return whether each of `size` ranks gets whole quantisation blocks of each matrix, as the packed engine needs."""
     widths = [config.hidden_size, config.intermediate_size]
     if isinstance(config, DecoderConfig) and config.experts:
@@ -234,14 +234,14 @@ class RankShare:
         return self._local_range(self._column_bounds(self.config.intermediate_size, self.blocks.mlp))
 
     @property
-    def predicted(self) -> range:
+    def lm_head_rows(self) -> range:
         """The rank's rows of the LM head."""
         return range(self.vocab_bounds[-1]) if self.whole_head else self._local_range(self.vocab_bounds)
 
     @property
-    def embedded(self) -> range | None:
+    def embedding_rows(self) -> range | None:
         """The rank's rows of the embedding, or None if every rank has all of them."""
-        return self.predicted if isinstance(self.config, DecoderConfig) and not self.whole_head else None
+        return self.lm_head_rows if isinstance(self.config, DecoderConfig) and not self.whole_head else None
 
     @property
     def bounds(self) -> list[list[int]]:
@@ -254,7 +254,7 @@ class RankShare:
     def sizes[Config: DecoderConfig | DrafterSizes](self, config: Config) -> Config:
         """Return the config of the smaller decoder that this rank computes."""
         local_sizes: dict[str, Any] = {"heads": len(self.heads), "kv_heads": len(self.kv_heads)}
-        local_sizes["draft_vocab_size" if isinstance(config, DrafterSizes) else "vocab_size"] = len(self.predicted)
+        local_sizes["draft_vocab_size" if isinstance(config, DrafterSizes) else "vocab_size"] = len(self.lm_head_rows)
         if isinstance(whole_config := self.config, DecoderConfig):
             if whole_config.window_heads:
                 kv_heads, head_dim = whole_config.window_heads
@@ -268,8 +268,8 @@ class RankShare:
         return replace(config, intermediate_size=len(self.mlp), **local_sizes)
 
     def packed(self, stored: Mapping[str, StoredTensor]) -> dict[str, StoredTensor]:
-        """Return this rank's part of every tensor for the packed pass. Raises ModelConfigError unless `in_blocks`."""
-        if not in_blocks(self.config, self.ranks.size):
+        """Return this rank's part of every tensor for the packed pass. Raises ModelConfigError for too many ranks."""
+        if not divides_into_whole_blocks(self.config, self.ranks.size):
             raise ModelConfigError(
                 f"--tensor-parallel-size {self.ranks.size}: packed weights need {BLOCK} columns of every matrix for "
                 "each rank: give fewer ranks, or --dtype fp32"
@@ -336,9 +336,9 @@ class RankShare:
             case [*_, "mlp", "down_proj", _]:
                 cut = TensorCut(columns=[self.mlp])
             case [*_, "lm_head" | "markov_w2", _]:
-                cut = TensorCut(rows=[self.predicted])
-            case [*_, "embed_tokens", _] if self.embedded is not None:
-                cut = TensorCut(rows=[self.embedded])
+                cut = TensorCut(rows=[self.lm_head_rows])
+            case [*_, "embed_tokens", _] if self.embedding_rows is not None:
+                cut = TensorCut(rows=[self.embedding_rows])
         return cut
 
     def _cut_attention(self, layer: int, part: str) -> TensorCut:

@@ -29,11 +29,11 @@ class _SuppressingTarget:
     def forward(self, *arguments: Any, **options: Any) -> ForwardResult:
         result = self._target.forward(*arguments, **options)
         logits = result.logits
-        argmaxes = result.best or []
+        argmaxes = result.argmax_ids or []
         if not self._local_ids:
             return result
         if isinstance(logits, DeviceLogits):
-            logits.ban(self._columns, has_best=not self._local_ids.isdisjoint(logits.best))
+            logits.ban(self._columns, has_best=not self._local_ids.isdisjoint(logits.argmax_ids))
             return result
         logits[:, self._columns] = -np.inf
         for row, token in enumerate(argmaxes):  # correct the argmaxes that the pass has computed, in place

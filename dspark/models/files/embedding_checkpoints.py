@@ -48,7 +48,7 @@ def read_decoder_tensors(folder: Path, config: DecoderConfig) -> dict[str, Store
     """Memory-map a decoder's tensors, and add the prefix `model.`, which a checkpoint without an LM head lacks."""
     located = {}
     for file in weight_files(folder):
-        for name, tensor in safetensors_file.raw(file).items():
+        for name, tensor in safetensors_file.map_raw_tensors(file).items():
             text_name = tensor_names.unwrapped(name) or name
             if not text_name.startswith("lm_head."):
                 located[f"model.{text_name.removeprefix('model.')}"] = file, tensor

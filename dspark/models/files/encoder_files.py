@@ -119,7 +119,7 @@ def read_checkpoint(folder: Path, config: EncoderConfig) -> dict[str, StoredTens
     """Map a checkpoint's tensors. Raises ModelConfigError."""
     tensors = {}
     for file in weight_files(folder):
-        for name, tensor in safetensors_file.raw(file).items():
+        for name, tensor in safetensors_file.map_raw_tensors(file).items():
             if not _UNUSED_TENSOR.match(name):
                 tensors[_to_gguf_name(name)] = safetensors_file.as_stored(file, name, tensor)[1]
     _check_tensors(config, tensors, may_lack=())

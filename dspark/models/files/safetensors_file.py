@@ -71,7 +71,7 @@ class RawTensor(NamedTuple):
         return RawTensor(self.dtype, (len(rows), *self.shape[1:]), self.data[rows.start : rows.stop])
 
 
-def raw(file: Path) -> dict[str, RawTensor]:
+def map_raw_tensors(file: Path) -> dict[str, RawTensor]:
     """Memory-map every tensor, of any dtype. Raises ModelConfigError that names the file and any damaged tensor."""
     try:
         content = np.memmap(str(file), np.uint8, "r") if file.stat().st_size else np.empty(0, np.uint8)
@@ -85,7 +85,7 @@ def raw(file: Path) -> dict[str, RawTensor]:
 
 def stored(file: Path, only: frozenset[str] | None = None) -> Iterator[tuple[str, StoredTensor]]:
     """Yield every tensor, or each tensor in `only`, with its name. Raises ModelConfigError as `as_stored` does."""
-    tensors = raw(file)
+    tensors = map_raw_tensors(file)
     if lacking := sorted((only or set()) - tensors.keys()):
         raise ModelConfigError(f"{file} lacks the tensor {lacking[0]}: download it again")
     for name, tensor in tensors.items():
@@ -131,12 +131,12 @@ def write(file: Path, tensors: Mapping[str, StoredTensor | RawTensor]) -> None:
 
 
 def names(file: Path) -> list[str]:
-    return list(raw(file))
+    return list(map_raw_tensors(file))
 
 
 def places(file: Path) -> dict[str, tuple[int, int]]:
     """Return the offset and the length of each tensor in the file, in bytes."""
-    tensors = raw(file)  # checks the header
+    tensors = map_raw_tensors(file)  # checks the header
     with file.open("rb") as stream:
         data_start = header_bytes(stream.read(8))
         header = json.loads(stream.read(data_start - 8))
@@ -147,7 +147,7 @@ def places(file: Path) -> dict[str, tuple[int, int]]:
 
 def integers(file: Path, name: str) -> np.ndarray | None:
     """Return a tensor of integers, or None if the file has no tensor of this name."""
-    if (tensor := raw(file).get(name)) is None:
+    if (tensor := map_raw_tensors(file).get(name)) is None:
         return None
     return as_integers(file, name, tensor)
 

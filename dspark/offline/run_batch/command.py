@@ -47,7 +47,7 @@ def run_batch(
 
     if bool(url) == bool(model or config):
         raise UserError("give either a --model to load, perhaps with its --config, or the --url of a running server")
-    console.outlive_output()
+    console.ignore_write_errors()
     with open_input(input_file) as source:
         check_has_requests(source)
         if os.path.isfile(output_file) and output_file.samefile(input_file):

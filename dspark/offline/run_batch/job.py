@@ -138,5 +138,5 @@ def _showing_progress(describe: Callable[[], str]) -> Iterator[None]:
             next_line_s = time.monotonic() + LOGGED_PROGRESS_INTERVAL_S
             console.note(describe())
 
-    with live_line.show(describe) if sys.stdout.isatty() else live_line.repeated(log_if_due):
+    with live_line.show(describe) if sys.stdout.isatty() else live_line.call_every_second(log_if_due):
         yield

@@ -91,7 +91,7 @@ def introduction(ours: Compatibility, reject_text: str, names: ModelNames) -> Co
     return replace(ours, draft_identity=(_OTHER_TARGET_PREFIX + name)[:TEXT_BYTES_MAX])
 
 
-def introduced(theirs: Compatibility) -> str:
+def read_introduced_target(theirs: Compatibility) -> str:
     """Return the name of the verifier's target in an `introduction`, or an empty string for any other HELLO."""
     identity = theirs.draft_identity
     return identity.removeprefix(_OTHER_TARGET_PREFIX) if identity.startswith(_OTHER_TARGET_PREFIX) else ""

@@ -45,7 +45,7 @@ def is_out_of_memory(error: Exception) -> bool:
     )
 
 
-def if_memory_allows(transfer: Callable[..., object], *arguments: object) -> Any:
+def try_kv_transfer(transfer: Callable[..., object], *arguments: object) -> Any:
     """Call `transfer`, which copies KV cache to or from the prefix cache. Such a copy only saves time, so it may fail.
 
     Return its result, or True if it has no result. Return None if it runs out of memory.

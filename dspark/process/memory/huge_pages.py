@@ -8,7 +8,7 @@ from pathlib import Path
 
 from dspark import system
 
-SIZE = 2 << 20
+PAGE_BYTES = 2 << 20
 """The size of a huge page in bytes."""
 SETTING_FILE = Path("/sys/kernel/mm/transparent_hugepage/enabled")
 _MADV_HUGEPAGE = 14
@@ -26,8 +26,8 @@ def are_offered() -> bool:
 
 def collapse(addresses: Iterable[int]) -> None:
     """Convert the memory around each address to a huge page now. This needs Linux 6.1."""
-    pages = {address & -SIZE for address in addresses}  # rounded down to a huge page
-    _advise((range(page, page + SIZE) for page in pages), _MADV_COLLAPSE)
+    pages = {address & -PAGE_BYTES for address in addresses}  # rounded down to a huge page
+    _advise((range(page, page + PAGE_BYTES) for page in pages), _MADV_COLLAPSE)
 
 
 def prefer(mappings: Iterable[range]) -> None:
@@ -46,7 +46,7 @@ class Populator:
 
     def __init__(self, memory: system.Memory, addresses: range, thread_count: int) -> None:
         self._memory = memory  # it must stay mapped while the threads run
-        self._unclaimed_pages = iter(addresses[::SIZE])
+        self._unclaimed_pages = iter(addresses[::PAGE_BYTES])
         self._claimed_end = addresses.start
         self._is_stopped = False
         self._threads: list[threading.Thread] = []
@@ -73,8 +73,8 @@ class Populator:
             page = next(self._unclaimed_pages, None)
             if page is None:
                 return
-            self._claimed_end = page + SIZE
-            yield range(page, page + SIZE)
+            self._claimed_end = page + PAGE_BYTES
+            yield range(page, page + PAGE_BYTES)
 
 
 def large_allocations() -> set[range]:
@@ -83,7 +83,7 @@ def large_allocations() -> set[range]:
     for line in Path("/proc/self/maps").read_bytes().splitlines():
         addresses, permissions, _, _, _, *name = line.split(maxsplit=5)
         start, end = (int(address, 16) for address in addresses.split(b"-"))
-        if permissions == b"rw-p" and name in ([], [b"[heap]"]) and end - start >= SIZE:
+        if permissions == b"rw-p" and name in ([], [b"[heap]"]) and end - start >= PAGE_BYTES:
             mappings.add(range(start, end))
     return mappings
 

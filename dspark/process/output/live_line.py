@@ -76,7 +76,7 @@ def _writer_above(stream: TextIO, line: StatusLine) -> streams.EscapingWriter:
 
 
 @contextmanager
-def repeated(action: Callable[[], object]) -> Iterator[None]:
+def call_every_second(action: Callable[[], object]) -> Iterator[None]:
     """Call `action` once a second for the block's duration, in a thread of its own."""
     block_ended = threading.Event()
 
@@ -105,7 +105,7 @@ def show(text: Callable[[], str]) -> Iterator[None]:
         if sys.stderr.isatty():
             stack.enter_context(redirect_stderr(_writer_above(sys.stderr, line)))
         stack.callback(line.draw, "")
-        stack.enter_context(repeated(lambda: line.draw(text())))
+        stack.enter_context(call_every_second(lambda: line.draw(text())))
         yield
 
 
@@ -114,7 +114,7 @@ def show_on_stderr(text: Callable[[], str]) -> Iterator[None]:
     """Keep `text()` on standard error, which must be a terminal, during a block that prints nothing itself."""
     line = StatusLine(streams.unescaped(sys.stderr))
     try:
-        with repeated(lambda: line.draw(text())):
+        with call_every_second(lambda: line.draw(text())):
             yield
     finally:
         line.draw("")

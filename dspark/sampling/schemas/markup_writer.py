@@ -5,7 +5,7 @@ A tag may contain special tokens. Those cannot be part of a *terminal* (a lexer 
 
 from collections.abc import Mapping
 
-from dspark.sampling.schemas.pieces import Pieces, as_lark, split_at_token, until_token
+from dspark.sampling.schemas.pieces import Pieces, as_lark, split_at_token, split_before_special_token
 from dspark.sampling.schemas.writer import GrammarBuilder
 
 
@@ -26,7 +26,7 @@ class MarkupWriter:
 
     def with_end(self, body: str, end: str) -> str:
         """Return the terminal `body` followed by the tag `end`, whose leading plain text joins the terminal."""
-        plain_text, rest = until_token(end, self._special)
+        plain_text, rest = split_before_special_token(end, self._special)
         terminal = self._grammar.terminal(f"({body}) {as_lark((plain_text,), special={})}")
         return f"{terminal} {self.literal(rest)}"
 
@@ -37,6 +37,6 @@ class MarkupWriter:
 
     def avoid_forcing(self, end: str) -> None:
         """Apply `GrammarBuilder.disable_forcing` if the tag `end` begins with a special token."""
-        plain_text, _ = until_token(end, self._special)
+        plain_text, _ = split_before_special_token(end, self._special)
         if not plain_text:
             self._grammar.disable_forcing()

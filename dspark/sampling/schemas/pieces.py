@@ -33,7 +33,7 @@ def as_lark(pieces: Pieces, special: Mapping[str, int]) -> str:
     return " ".join(words)
 
 
-def until_token(text: str, special: Collection[str]) -> tuple[str, str]:
+def split_before_special_token(text: str, special: Collection[str]) -> tuple[str, str]:
     """Split `text` before its first special token."""
     plain_text = split_by_tokens(text, special)[0]
     return plain_text, text[len(plain_text) :]
@@ -42,7 +42,7 @@ def until_token(text: str, special: Collection[str]) -> tuple[str, str]:
 def split_at_token(pieces: Pieces, special: Collection[str]) -> tuple[Pieces, Pieces]:
     """Split `pieces` before their first special token."""
     for index, piece in enumerate(pieces):
-        plain_text, rest = until_token(piece, special) if isinstance(piece, str) else ("", "")
+        plain_text, rest = split_before_special_token(piece, special) if isinstance(piece, str) else ("", "")
         if rest:
             return (*pieces[:index], plain_text), (rest, *pieces[index + 1 :])
     return pieces, ()

@@ -2,14 +2,14 @@
 
 A *capture* is a `.dspcap` file of frames, which `CaptureWriter` and `CaptureReader` handle. `RecordingClient` and
 `RecordingServer` record any transport. `explain_frame` and `explain_capture` describe frames, `replay` compares a
-drafter's answers with captured answers, and `Middle` is a proxy that injects faults.
+drafter's answers with captured answers, and `FaultProxy` is a proxy that injects faults.
 """
 
 from .answers import Answer, AnswerBuilder, Difference, compare
 from .checks import Examination, examine
 from .explain import explain_capture, explain_frame
 from .faults import Rule, RuleError, parse_rule
-from .middle import Fault, Middle
+from .middle import Fault, FaultProxy
 from .own_drafter import OwnDrafter
 from .reader import CaptureReader, read_frames
 from .recording import RecordingClient, RecordingServer
@@ -30,8 +30,8 @@ __all__ = (
     "EntryKind",
     "Examination",
     "Fault",
+    "FaultProxy",
     "LiveDrafter",
-    "Middle",
     "OwnDrafter",
     "RecordingClient",
     "RecordingServer",

@@ -73,7 +73,7 @@ class _Connection:
     backlogs: dict[Direction, _Backlog] = field(default_factory=lambda: {way: _Backlog() for way in Direction})
 
 
-class Middle:
+class FaultProxy:
     """The proxy. It listens on ``server``, and calls ``connect`` to reach the drafter for every new verifier.
 
     ``log`` gets each :class:`Fault` as it happens. ``writer`` records the frames, labelled with ``transport``. ``seed``

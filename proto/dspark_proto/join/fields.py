@@ -21,13 +21,13 @@ class JoinRecord(BaseModel):
     model_config = ConfigDict(strict=True, frozen=True, extra="ignore", allow_inf_nan=False)
 
 
-def shown(text: str) -> str:
+def sanitize_text(text: str) -> str:
     """Sanitize `text` into a `Text`: one line of limited length, without control characters."""
     return "".join(character if character.isprintable() else " " for character in text[:TEXT_CHARACTERS])
 
 
 Name = Annotated[str, Field(pattern=r"^[A-Za-z0-9][A-Za-z0-9._-]*$", max_length=NAME_CHARACTERS)]
-Text = Annotated[str, Field(max_length=TEXT_CHARACTERS), AfterValidator(shown)]
+Text = Annotated[str, Field(max_length=TEXT_CHARACTERS), AfterValidator(sanitize_text)]
 Count = Annotated[int, Field(ge=0, lt=2**63)]
 Digest = Annotated[bytes, Field(min_length=32, max_length=32)]
 """A SHA-256 hash."""

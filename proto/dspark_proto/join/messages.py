@@ -16,7 +16,7 @@ from pydantic import Field, ValidationError
 from ..buffers import Buffer
 from .fields import DRAFTS as DRAFTS
 from .fields import PIECE as PIECE
-from .fields import Count, Digest, JoinError, JoinRecord, Key, Name, Text, shown
+from .fields import Count, Digest, JoinError, JoinRecord, Key, Name, Text, sanitize_text
 from .task import Task
 
 VERSION: Final = 1
@@ -225,10 +225,10 @@ def decode(frame: Buffer) -> JoinRecord | Data | None:
         if message_class is Task:
             with suppress(ValidationError):
                 number = _TaskHead.model_validate(fields).number
-                raise InvalidTaskError(shown(f"a bad TASK ({fault})"), number) from None
+                raise InvalidTaskError(sanitize_text(f"a bad TASK ({fault})"), number) from None
     except ValueError, TypeError, msgpack.UnpackException:
         fault = "no msgpack map"
-    raise JoinError(shown(f"a bad {name_of(message_class)} ({fault})"))
+    raise JoinError(sanitize_text(f"a bad {name_of(message_class)} ({fault})"))
 
 
 def name_of(kind: type[object]) -> str:

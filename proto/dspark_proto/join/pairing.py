@@ -130,13 +130,13 @@ class Invitation:
     guest: Party | None = None  # who has used the code
 
     @property
-    def is_worn(self) -> bool:
+    def is_used_up(self) -> bool:
         """Whether the guesses or the offers are used up."""
         return self.tries <= 0 or self.knocks > MAX_KNOCKS
 
     def is_open(self, now_s: float) -> bool:
         """Return whether a guest can still pair with this code."""
-        return self.guest is None and not self.is_worn and abs(now_s - self.since_s) < LIFE_S
+        return self.guest is None and not self.is_used_up and abs(now_s - self.since_s) < LIFE_S
 
 
 class HostPairingAttempt:
@@ -167,7 +167,7 @@ class HostPairingAttempt:
         if knock.version != VERSION or knock.number != code.number:
             return encode(Refuse(reason="number" if knock.version == VERSION else "version"))
         self._invitation.knocks += 1
-        if self._invitation.is_worn:
+        if self._invitation.is_used_up:
             return encode(Refuse(reason="closed"))
         spake = SPAKE2_B(str(code).encode(), idA=frame, idB=host.key + host.name.encode(), entropy_f=self._entropy)
         offer = encode(Offer(key=host.key, name=host.name, share=spake.start()))

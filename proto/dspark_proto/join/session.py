@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from ..buffers import Buffer
-from .fields import JoinError, JoinRecord, shown
+from .fields import JoinError, JoinRecord, sanitize_text
 from .messages import (
     COMPUTE,
     MEMORY,
@@ -148,7 +148,7 @@ class JoinSession:
     def _handle(self, message: JoinRecord | Data | None, now_s: float) -> JoinRecord | Data | None:
         match message:
             case Data() | Credit() | Close():
-                return self._of_stream(message)
+                return self._on_stream_message(message)
             case Open():
                 return self._on_open(message)
             case Ping():
@@ -171,7 +171,7 @@ class JoinSession:
         except InvalidTaskError as error:
             if self._is_host:
                 raise
-            reason = shown(f"it got {error}: install the same release on both machines")
+            reason = sanitize_text(f"it got {error}: install the same release on both machines")
             return RefusedTask(status=Status(task=error.number, phase="failed", reason=reason))
 
     def carries(self, service: str) -> bool:
@@ -220,7 +220,7 @@ class JoinSession:
         self._streams[stream].send_credit -= len(payload)
         self.tell(Data(stream, payload))
 
-    def passed_on(self, stream: int, size: int) -> None:
+    def record_consumed(self, stream: int, size: int) -> None:
         """Record that the owner has consumed `size` bytes of DATA, and return credit once enough has accumulated."""
         state = self._streams[stream]
         state.owed += size
@@ -267,7 +267,7 @@ class JoinSession:
         self._streams[message.stream] = _Stream(message.service)
         return message
 
-    def _of_stream(self, message: Data | Credit | Close) -> Data | Credit | Close | None:
+    def _on_stream_message(self, message: Data | Credit | Close) -> Data | Credit | Close | None:
         """Apply a message to its stream's state, and return it. Return None if the stream is already closed."""
         if (state := self._streams.get(message.stream)) is None:
             next_stream = self._next_own_stream if self._is_own(message.stream) else self._next_peer_stream

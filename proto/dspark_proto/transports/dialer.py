@@ -239,7 +239,7 @@ def is_ipv6_only(endpoint: str) -> bool:
         return False
 
 
-def hides(asked: str, bound: str) -> bool:
+def is_unexpectedly_loopback(asked: str, bound: str) -> bool:
     """Return whether a server that was asked to listen on a public name is reachable only from this machine.
 
     A host's own name often resolves to a loopback address. ``bound`` is the endpoint that the server really got.

@@ -75,7 +75,7 @@ class UcxClient:
         return self._explain_silence() or self._dialer.trouble
 
     @property
-    def suspicion(self) -> str | None:
+    def expected_trouble(self) -> str | None:
         """What ``trouble`` will say if the first frame stays unanswered, for a caller with a shorter timeout."""
         return self._explain_no_path() if self._first_send_s and not self._is_answered else None
 
@@ -197,7 +197,8 @@ class UcxClient:
         self._dialer.retry_later(trouble)
 
     def _explain_silence(self) -> str | None:
-        return self.suspicion if self._first_send_s and time.monotonic() - self._first_send_s > _SILENCE_S else None
+        is_silent = self._first_send_s and time.monotonic() - self._first_send_s > _SILENCE_S
+        return self.expected_trouble if is_silent else None
 
     def _explain_no_path(self) -> str:
         path = self.path

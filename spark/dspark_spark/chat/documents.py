@@ -6,7 +6,7 @@ from typing import Any
 from dspark_spark.chat.message_order import SAMPLE_FUNCTION
 from dspark_spark.chat.messages import PlainMessage
 from dspark_spark.chat.tools.selection import ToolDefinition
-from dspark_spark.chat.tools.template_adapter import TemplateAdapter, rendered
+from dspark_spark.chat.tools.template_adapter import TemplateAdapter, render_or_empty
 from dspark_spark.requests.field_types import as_text
 from dspark_spark.requests.tokenizer import ServingTokenizer
 
@@ -33,7 +33,7 @@ def template_shows_documents(
     adapted_messages, tool_variables = adapter.for_template(
         sample_messages, [ToolDefinition(SAMPLE_FUNCTION)] if has_tools else []
     )
-    prompt = rendered(tokenizer, *adapted_messages, **{**tool_variables, **variables, "documents": samples})
+    prompt = render_or_empty(tokenizer, *adapted_messages, **{**tool_variables, **variables, "documents": samples})
     return all(label in prompt for sample in samples for label in sample.values())
 
 

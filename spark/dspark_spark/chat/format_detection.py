@@ -12,7 +12,12 @@ from dspark.errors import UserError
 from dspark_spark.chat.conversation import RESERVED_VARIABLES
 from dspark_spark.chat.reasoning import ReasoningParser
 from dspark_spark.chat.reasoning_detection import detect_reasoning_parser, has_unknown_reasoning_format
-from dspark_spark.chat.tools.template_adapter import TemplateAdapter, probe_template, rendered, with_derived_format
+from dspark_spark.chat.tools.template_adapter import (
+    TemplateAdapter,
+    probe_template,
+    render_or_empty,
+    with_derived_format,
+)
 from dspark_spark.requests.tokenizer import ServingTokenizer
 
 _KWARGS_OPTION = "--default-chat-template-kwargs"
@@ -85,7 +90,7 @@ def detect_chat_format(tokenizer: ServingTokenizer, parser_name: str | None, var
             [_QUESTION], add_generation_prompt=True, add_special=False, **variables_without_tools, **defaults
         )
     except ValueError as error:
-        if rendered(tokenizer, _QUESTION):
+        if render_or_empty(tokenizer, _QUESTION):
             raise UserError(f"{_KWARGS_OPTION}: the chat template refuses them: {error}") from None
         if tokenizer.template_source:
             remedy = f"{_KWARGS_OPTION} gives it variables, and --chat-template-file replaces it"

@@ -27,7 +27,7 @@ from dspark_spark.chat.calls_in_reasoning import CallDetector, make_call_detecto
 from dspark_spark.chat.markers import TAG, from_byte_chars, is_truncated_marker, split_at_marker, to_byte_chars
 from dspark_spark.chat.tools.formats import ToolCallFormat
 from dspark_spark.engine.api import GrammarError, GrammarState, SubstitutedToken
-from dspark_spark.requests.tokenizer import ServingTokenizer, spelled
+from dspark_spark.requests.tokenizer import ServingTokenizer, decode_with_special
 
 _BREAKS_AFTER_REASONING = "\n\n"
 _BEFORE_FORCED_CLOSE = "\n"
@@ -413,7 +413,7 @@ class MarkerReasoningParser(ReasoningParser):
             return MarkerState(Phase.REASONING, markers, detector=make_call_detector(calls))
         if self.derived_markers and continued_text is None and tail.endswith(markers.close):
             # Some templates leave the line break after an empty reasoning to the model.
-            has_gap = spelled(self._tokenizer, prompt[-1:])[-1:].isspace()
+            has_gap = decode_with_special(self._tokenizer, prompt[-1:])[-1:].isspace()
             return ANSWER if has_gap else MarkerState(Phase.MARKUP, markers)
         if tail.endswith(markers.close) or continued_text:
             return MarkerState(Phase.ANSWER, markers) if markers.may_recur else ANSWER
@@ -421,7 +421,7 @@ class MarkerReasoningParser(ReasoningParser):
 
     def _tail(self, prompt: Sequence[int], marker_bytes: int) -> str:
         """Return the end of the prompt without its final white space. It is long enough for markers of this size."""
-        return spelled(self._tokenizer, prompt[-marker_bytes - _TAIL_TOKENS :]).rstrip().decode("latin-1")
+        return decode_with_special(self._tokenizer, prompt[-marker_bytes - _TAIL_TOKENS :]).rstrip().decode("latin-1")
 
     def is_reasoning(self, state: ParserState) -> bool:
         assert isinstance(state, MarkerState)

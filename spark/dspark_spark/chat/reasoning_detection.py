@@ -28,7 +28,7 @@ from dspark_spark.chat.reasoning import (
 )
 from dspark_spark.chat.reasoning_switches import ReasoningSwitches, without_switches
 from dspark_spark.chat.tools.formats import HARMONY, MUSE
-from dspark_spark.chat.tools.template_adapter import rendered
+from dspark_spark.chat.tools.template_adapter import render_or_empty
 from dspark_spark.requests.tokenizer import ServingTokenizer
 
 _QUESTION = {"role": "user", "content": "hello"}
@@ -95,7 +95,7 @@ def _with_markers_of_efforts(
     level_by_value = {value: level for level, value in switches.efforts.items() if level != "none"}
     efforts = (None, *level_by_value.values())  # None gives the template's default effort
     switches = replace(switches, defaults=without_switches(switches.defaults))
-    prompts = [rendered(tokenizer, _QUESTION, **switches.variables(True, level, {})) for level in efforts]
+    prompts = [render_or_empty(tokenizer, _QUESTION, **switches.variables(True, level, {})) for level in efforts]
     prompt_endings = [prompt.rpartition(_QUESTION["content"])[2].rstrip() for prompt in prompts]
     headers = {end.removesuffix(markers.opening) for end in prompt_endings if end.endswith(markers.opening)}
     tags = {end.removeprefix(header) for header in headers for end in prompt_endings if end.startswith(header)}
@@ -119,7 +119,7 @@ def _prompts_reasoning(tokenizer: ServingTokenizer, markers: ReasoningMarkers) -
     A template that only strips reasoning from the history may have been inherited by a model that does not reason.
     """
     switches: tuple[dict[str, bool], ...] = ({}, {"enable_thinking": True}, {"enable_thinking": False})
-    prompts = (rendered(tokenizer, _QUESTION, **switch) for switch in switches)
+    prompts = (render_or_empty(tokenizer, _QUESTION, **switch) for switch in switches)
     return any(markers.opening in prompt or markers.close in prompt for prompt in prompts)
 
 
@@ -132,7 +132,8 @@ def has_unknown_reasoning_format(tokenizer: ServingTokenizer, reasoning_parser: 
     answer = {"role": "assistant", "content": "", **dict.fromkeys(REASONING_KEYS, word)}
     # Some templates keep reasoning only next to a tool call, and some refuse calls.
     for message in (answer | {"tool_calls": [call]}, answer):
-        _, rendered_word, text_after = rendered(tokenizer, _QUESTION, message, enable_thinking=True).partition(word)
+        prompt = render_or_empty(tokenizer, _QUESTION, message, enable_thinking=True)
+        _, rendered_word, text_after = prompt.partition(word)
         if rendered_word:
             return reasoning_parser is None or not text_after.lstrip().startswith(reasoning_parser.stray_markers)
     return False

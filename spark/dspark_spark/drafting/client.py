@@ -89,7 +89,7 @@ class DraftClient:
             self.taps = KeptContexts(
                 store,
                 worker_limit=window,
-                tail=spec.tail,
+                tail=spec.sliding_window,
                 draft_window=draft_window,
                 scoped=self.reads_tokens,
                 skips_unread=skips_unread,
@@ -188,9 +188,9 @@ class DraftClient:
         if len(parts) == BLOCK:
             self._flush_deferred(lease)
 
-    def given(self, lease: DraftLease) -> int:
+    def supplied_taps_end(self, lease: DraftLease) -> int:
         """Return the position up to which taps were supplied, including deferred ones."""
-        return lease.known + len(self._as_taps(self._deferred_taps.get(lease.slot, [])))
+        return lease.context_end + len(self._as_taps(self._deferred_taps.get(lease.slot, [])))
 
     def _flush_deferred(self, lease: DraftLease) -> None:
         if parts := self._deferred_taps.pop(lease.slot, None):

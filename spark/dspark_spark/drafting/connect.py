@@ -143,7 +143,8 @@ def open_with_local_drafter(
 
     if local_drafter is not None and not named and joined is None:
         return _link_or_pool([replace(member_at(endpoint), place="own") for endpoint in local_drafter.endpoints]), None
-    pool = DraftPool([], choice=DrafterChoice(has_local=local_drafter is not None, in_passes=maker.drafter.in_passes))
+    choice = DrafterChoice(has_local=local_drafter is not None, in_passes=maker.drafter.is_autoregressive)
+    pool = DraftPool([], choice=choice)
     with _errors_naming_option("--worker"):
         return pool, MemberSync(pool, local_drafter, _make_members(maker, named), joined or (lambda: ()), member_at)
 

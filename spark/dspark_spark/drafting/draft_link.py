@@ -29,7 +29,7 @@ from dspark_proto import Cause, HelloParameters, ProposalReady, VerifierConnecti
 from dspark_proto.limits import NANOSECONDS_PER_MS
 from dspark_proto.transports.base import ClientTransport, ProxyLostError
 from dspark_spark.drafting.drafter_label import label_drafter
-from dspark_spark.drafting.leases import NS, DraftLease, DraftRequest, DraftRound, WorkerState, WorkerStatus
+from dspark_spark.drafting.leases import NS_PER_S, DraftLease, DraftRequest, DraftRound, WorkerState, WorkerStatus
 from dspark_spark.drafting.link.channel import LinkChannel
 from dspark_spark.drafting.link.credit import CreditWatch
 from dspark_spark.drafting.link.dispatch import LinkEventDispatcher
@@ -144,7 +144,7 @@ class DraftLink:
     @property
     def workers(self) -> tuple[WorkerStatus, ...]:
         """The status of the link's worker. Any thread may read it."""
-        status = self.health.status(self.state, len(self._slots.by_wire), self.last_error)
+        status = self.health.status(self.state, len(self._slots.by_wire_slot), self.last_error)
         return (self.health.totals.fill_in(status),)
 
     @property
@@ -209,7 +209,7 @@ class DraftLink:
 
     def fail(self, error: Exception) -> None:
         """Handle a lost proxy or an unexpected exception: restart the link with a new transport after a pause."""
-        pause_s = pause_ns(self.health.failures, QUARANTINE_MAX_S) / NS
+        pause_s = pause_ns(self.health.failures, QUARANTINE_MAX_S) / NS_PER_S
         if isinstance(error, ProxyLostError):
             reason = str(error)
             self.proxy_restarts[error.cause] += 1

@@ -16,8 +16,8 @@ Failover:
 
 - A lease leaves a worker that is gone, drains, or is *quarantined* for sending invalid drafts. All links share the
   quarantine, so that process is not trusted at another address either.
-- If another healthy worker has room, a lease also leaves after two lost rounds in a row, or after `SEED_S` in which its
-  worker has not taken its context.
+- If another healthy worker has room, a lease also leaves after two lost rounds in a row, or after `CONTEXT_TIMEOUT_S`
+  in which its worker has not taken its context.
 - The next worker gets the context from the hidden states that the engine keeps, as fast as flow control allows. Until
   then, and while no worker has room, the request decodes without drafts.
 - `set_members` changes the workers at run time. A removed worker finishes its rounds, hands its leases over, and is
@@ -47,7 +47,7 @@ from dspark.sampling.philox import Keys
 from dspark_proto import ProposalReady
 from dspark_spark.drafting.choice.drafter_choice import DrafterChoice
 from dspark_spark.drafting.draft_link import WAIT_UP_POLL_S, DraftLink
-from dspark_spark.drafting.leases import NS, DraftLease, DraftRequest, DraftRound, WorkerStatus
+from dspark_spark.drafting.leases import NS_PER_S, DraftLease, DraftRequest, DraftRound, WorkerStatus
 from dspark_spark.drafting.link.liveness import PROBE_MS
 from dspark_spark.drafting.link.records import LinkCounts
 from dspark_spark.drafting.link.round_trip import RoundTripProbe
@@ -57,14 +57,14 @@ POLL_SLICE_MS = 2
 """How long `collect` waits at one link before it turns to the next, while several workers owe a reply."""
 LOST_ROUNDS_BEFORE_MOVE = 2
 """The number of lost rounds in a row after which a lease moves to another worker."""
-SEED_S = 10.0
+CONTEXT_TIMEOUT_S = 10.0
 """How long a worker may take to receive a lease's context, before the lease moves to another worker."""
-SEED_ROWS = 2048
+MAX_PLACED_TOKENS_PER_STEP = 2048
 """The limit on context tokens of the leases placed in one step, so that a worker still answers in time on failover."""
 
 
 class DraftPool:
-    """A `DraftSource` with a changing, possibly empty set of workers. `shown` is a snapshot of their status."""
+    """A `DraftSource` with a changing, possibly empty set of workers. `status_snapshot` holds their status."""
 
     def __init__(
         self,
@@ -80,11 +80,11 @@ class DraftPool:
         self.respeculations = counts.respeculations
         self.trouble: str | None = None  # an error that the pool's owner reports, such as an invalid workers file
         self.choice = choice
-        self.shown: tuple[WorkerStatus, ...] = ()
+        self.status_snapshot: tuple[WorkerStatus, ...] = ()
         self._now_ns = now_ns
         self._quarantine: set[int] = set()
         self._workers: list[PoolWorker] = []  # the members, and removed workers that still finish their rounds
-        self._seats: dict[int, WorkerAssignment] = {}
+        self._assignments: dict[int, WorkerAssignment] = {}
         """Each lease's assignment to a worker (its *seat*), by the engine's slot."""
         self._last_link_by_slot: dict[int, DraftLink] = {}
         self._placement_numbers = itertools.count(1)
@@ -137,7 +137,7 @@ class DraftPool:
         """The status of all workers, with current totals, so that a finished request is already counted."""
         by_worker = self._counts.by_worker
         statuses = []
-        for status in self.shown if self.choice is None else self.choice.statuses(self.shown):
+        for status in self.status_snapshot if self.choice is None else self.choice.statuses(self.status_snapshot):
             totals = by_worker.get((status.address, status.drafter))
             statuses.append(totals.fill_in(status) if totals else status)
         return tuple(statuses)
@@ -184,9 +184,9 @@ class DraftPool:
         for worker in self._workers:
             worker.update_backoff(now)
         if self.choice is not None and self.choice.apply(self._workers, now):
-            for assignment in self._seats.values():
+            for assignment in self._assignments.values():
                 assignment.is_outdated = True
-        self._vacate_seats(now)
+        self._unassign_leases(now)
         self._assign_waiting_leases(now)
         self._close_removed_workers()
         for worker in self._workers:
@@ -198,7 +198,7 @@ class DraftPool:
         self._apply_member_changes()
         for worker in self._workers:
             worker.link.close()
-        self._seats.clear()
+        self._assignments.clear()
 
     def _apply_member_changes(self) -> None:
         while not self._queued_member_lists.empty():
@@ -220,24 +220,24 @@ class DraftPool:
 
     def _publish_status(self) -> None:
         now = self._now_ns()
-        self.shown = tuple(worker.status(now) for worker in self._workers)
+        self.status_snapshot = tuple(worker.status(now) for worker in self._workers)
 
     # -- leases ------------------------------------------------------------------------------------------------
 
     def lease(self, lease: DraftLease) -> None:
         """Assign a request's lease to the least loaded worker, now or as soon as one has room."""
-        assignment = self._seats[lease.slot] = WorkerAssignment(lease)
+        assignment = self._assignments[lease.slot] = WorkerAssignment(lease)
         self._assign_worker(assignment, self._now_ns())
 
     def release(self, lease: DraftLease) -> None:
         """Free the lease of a request that has ended."""
-        assignment = self._seats.pop(lease.slot, None)
+        assignment = self._assignments.pop(lease.slot, None)
         if assignment is not None and assignment.worker is not None:
             assignment.worker.link.release(lease)
 
     def feed(self, lease: DraftLease) -> None:
         """Send the lease's context ahead of its first STEP, as far as flow control allows."""
-        worker = self._seats[lease.slot].worker
+        worker = self._assignments[lease.slot].worker
         if worker is not None:
             worker.link.feed(lease)
 
@@ -248,17 +248,17 @@ class DraftPool:
 
     def depth_limit(self, lease: DraftLease) -> int:
         """Return the most drafts per round of the lease's worker, or the maximum over all workers if it has none."""
-        worker = self._seats[lease.slot].worker
+        worker = self._assignments[lease.slot].worker
         links = [candidate.link for candidate in (self._workers if worker is None else [worker])]
         return max((link.depth_limit(lease) for link in links), default=0)
 
     def refusal(self, lease: DraftLease, asked: Sequence[DraftLease]) -> str:
         """Return why this lease cannot join the `asked` leases in a STEP now, or "" if it can."""
-        assignment = self._seats[lease.slot]
+        assignment = self._assignments[lease.slot]
         worker = assignment.worker
         if worker is None:
             return "no_lease" if self.up else "worker_down"
-        asked_of_same_worker = [other for other in asked if self._seats[other.slot].worker is worker]
+        asked_of_same_worker = [other for other in asked if self._assignments[other.slot].worker is worker]
         reason = worker.link.refusal(lease, asked_of_same_worker)
         if reason != "no_lease":
             assignment.unready_since_ns = None
@@ -266,13 +266,13 @@ class DraftPool:
             assignment.unready_since_ns = self._now_ns()
         return reason
 
-    def _vacate_seats(self, now: int) -> None:
+    def _unassign_leases(self, now: int) -> None:
         """Take leases away from workers that cannot serve them any more."""
-        for assignment in self._seats.values():
+        for assignment in self._assignments.values():
             worker = assignment.worker
             if worker is None or worker.link.awaits(assignment.lease):
                 continue
-            cause = self._reason_to_go(assignment, worker, now)
+            cause = self._find_move_cause(assignment, worker, now)
             if cause:
                 worker.link.release(assignment.lease)
                 assignment.worker = None
@@ -280,7 +280,7 @@ class DraftPool:
                 if cause in ("late", "refused"):
                     assignment.lease.worker_lost(now)
 
-    def _reason_to_go(self, assignment: WorkerAssignment, worker: PoolWorker, now: int) -> str:
+    def _find_move_cause(self, assignment: WorkerAssignment, worker: PoolWorker, now: int) -> str:
         """Return why the lease must leave its worker, as a label for the failover metric, or "" if it stays."""
         state = worker.state(now)
         if state in ("draining", "quarantined"):
@@ -298,7 +298,8 @@ class DraftPool:
             lease.lost and lease.losses >= LOST_ROUNDS_BEFORE_MOVE and now >= assignment.earliest_move_ns
         )
         lacks_context_too_long = (
-            assignment.unready_since_ns is not None and now - assignment.unready_since_ns >= SEED_S * NS
+            assignment.unready_since_ns is not None
+            and now - assignment.unready_since_ns >= CONTEXT_TIMEOUT_S * NS_PER_S
         )
         if not (keeps_losing_rounds or lacks_context_too_long) or self._least_loaded(lease, now, worker) is None:
             return ""
@@ -306,11 +307,11 @@ class DraftPool:
         return "late" if lacks_context_too_long or worker.late_rounds else "refused"
 
     def _assign_waiting_leases(self, now: int) -> None:
-        """Assign workers to the waiting leases, until their contexts add up to `SEED_ROWS` tokens."""
+        """Assign workers to the waiting leases, until their contexts add up to `MAX_PLACED_TOKENS_PER_STEP` tokens."""
         placed_tokens = 0
-        for assignment in self._seats.values():
-            context_tokens = assignment.lease.known - assignment.lease.start
-            fits_this_step = placed_tokens == 0 or placed_tokens + context_tokens <= SEED_ROWS
+        for assignment in self._assignments.values():
+            context_tokens = assignment.lease.context_end - assignment.lease.start
+            fits_this_step = placed_tokens == 0 or placed_tokens + context_tokens <= MAX_PLACED_TOKENS_PER_STEP
             if assignment.worker is None and fits_this_step and self._assign_worker(assignment, now):
                 placed_tokens += max(1, context_tokens)
 
@@ -348,7 +349,7 @@ class DraftPool:
         round_ = DraftRound(until_ns=0, waiting=set())
         groups: dict[DraftLink, list[DraftRequest]] = {}
         for request in requests:
-            assignment = self._seats[request.lease.slot]
+            assignment = self._assignments[request.lease.slot]
             assert assignment.worker is not None
             self._last_link_by_slot[request.lease.slot] = assignment.worker.link
             groups.setdefault(assignment.worker.link, []).append(request)

@@ -4,7 +4,7 @@ Taps are the target's hidden states that a drafter reads, and a lease is one req
 
 A request's positions fall into these intervals. The drafting package and its tests use the same names::
 
-    0       opening_end          needed_start     lease.start          lease.known       len(lease.tokens)
+    0       opening_end          needed_start     lease.start      lease.context_end   len(lease.tokens)
     |--opening--|------unread------|-----missed-----|-------held-------|-----pending-----|
                                    |<-------------------- needed ----------------------->|
 
@@ -17,8 +17,8 @@ A request's positions fall into these intervals. The drafting package and its te
   given besides the opening.
 - **pending**: tokens whose taps the target has not delivered yet. After the prefill, that is only the last token.
 
-Early in a prefill, `lease.start` and `lease.known` may still be below `needed_start`. During decoding, `lease.start`
-advances with the drafter's window, past `needed_start`.
+Early in a prefill, `lease.start` and `lease.context_end` may still be below `needed_start`. During decoding,
+`lease.start` advances with the drafter's window, past `needed_start`.
 
 Three limits decide where the needed positions begin:
 
@@ -120,8 +120,8 @@ class KeptContexts:
         """Return a copy of a request's taps from the last multiple of `BLOCK` to `end`, unless they are gone."""
         block_start = end - end % BLOCK
         if lease.start <= block_start:
-            return lease.taps[block_start:end].copy() if end <= lease.known else None
-        if block_start + BLOCK > lease.known:
+            return lease.taps[block_start:end].copy() if end <= lease.context_end else None
+        if block_start + BLOCK > lease.context_end:
             return None
         return self.copy_cached_part(lease.tokens, end, self._contexts[lease.slot].salt)
 
@@ -163,33 +163,33 @@ class KeptContexts:
         context = self._contexts[lease.slot]
         self._apply_worker_limit(context)
         if self._tail is not None:
-            self._release_before(context, (lease.known - self._tail) // BLOCK)
+            self._release_before(context, (lease.context_end - self._tail) // BLOCK)
         done_rows = 0
         total_rows = len(taps[0])
         while done_rows < total_rows:
-            if self._skips_unread and self.opening_end <= lease.known < context.needed_start:
-                unread_count = min(total_rows - done_rows, context.needed_start - lease.known)
+            if self._skips_unread and self.opening_end <= lease.context_end < context.needed_start:
+                unread_count = min(total_rows - done_rows, context.needed_start - lease.context_end)
                 self.skip(lease, unread_count)
                 done_rows += unread_count
                 continue
             # Blocks are released one by one, so that a long chunk of a prompt never needs room for all its taps.
             done_rows += self._fill_block(context, taps, done_rows)
             if lease.start < context.needed_start:
-                self._release_before(context, min(context.needed_start, lease.known) // BLOCK)
+                self._release_before(context, min(context.needed_start, lease.context_end) // BLOCK)
             if self._draft_window is not None:
-                self._release_before(context, self._draft_window.first(lease.known) // BLOCK)
+                self._release_before(context, self._draft_window.first_kept_position(lease.context_end) // BLOCK)
 
     def skip(self, lease: DraftLease, count: int) -> None:
         """Skip `count` positions that have no taps. A context cannot have a gap, so it restarts after them."""
         context = self._contexts[lease.slot]
-        end = lease.known + count
+        end = lease.context_end + count
         context.held.drop(len(context.held.blocks))
         context.held.first_block = end // BLOCK
         if self._make_scope:
-            completed_blocks = lease.tokens[lease.known // BLOCK * BLOCK : end // BLOCK * BLOCK]
+            completed_blocks = lease.tokens[lease.context_end // BLOCK * BLOCK : end // BLOCK * BLOCK]
             context.block_hash = prefix_digest(completed_blocks, context.block_hash)
-        lease.start_digest = lease.digest = prefix_digest(lease.tokens[lease.known : end], lease.digest)
-        lease.start = lease.known = end
+        lease.start_digest = lease.digest = prefix_digest(lease.tokens[lease.context_end : end], lease.digest)
+        lease.start = lease.context_end = end
 
     def needed_start(self, lease: DraftLease) -> int:
         """Return the request's first needed position."""
@@ -197,7 +197,7 @@ class KeptContexts:
 
     def is_needed(self, lease: DraftLease) -> bool:
         """Return whether the request's taps have reached the needed positions, so that a worker has use for them."""
-        return lease.known > self._contexts[lease.slot].needed_start
+        return lease.context_end > self._contexts[lease.slot].needed_start
 
     def end(self, lease: DraftLease) -> None:
         """Release the request's blocks. The full ones stay cached as far as the store has room."""
@@ -210,7 +210,7 @@ class KeptContexts:
     def _find_needed_start(self, token_count: int) -> int:
         """Return the first position that the drafter reads, apart from the opening, rounded down to a block."""
         end = token_count - 1  # the last token is the anchor, which has no taps yet
-        window_start = self._draft_window.first(end) if self._draft_window else 0
+        window_start = self._draft_window.first_kept_position(end) if self._draft_window else 0
         tail_start = end - self._tail if self._tail else 0
         return max(window_start, tail_start) // BLOCK * BLOCK
 
@@ -247,7 +247,7 @@ class KeptContexts:
         """Append the rows of `taps` from `first_row` on, up to the end of the current block. Return their number."""
         lease = context.lease
         blocks = context.held.blocks
-        offset = lease.known % BLOCK
+        offset = lease.context_end % BLOCK
         if not offset or not blocks:
             blocks.append(self._allocate_block())
         count = min(len(taps[0]) - first_row, BLOCK - offset)
@@ -257,18 +257,18 @@ class KeptContexts:
         else:
             layers = [layer[first_row : first_row + count] for layer in taps]
             np.concatenate(layers, axis=1, out=self.store.rows[store_row : store_row + count])
-        lease.digest = prefix_digest(lease.tokens[lease.known : lease.known + count], lease.digest)
-        lease.known += count
+        lease.digest = prefix_digest(lease.tokens[lease.context_end : lease.context_end + count], lease.digest)
+        lease.context_end += count
         if offset + count == BLOCK:
             self._cache_full_block(context, blocks[-1])
         return count
 
     def _cache_full_block(self, context: _Context, block: int) -> None:
-        """Hash the block that ends at `lease.known`, and cache it unless its first taps were skipped or missed."""
+        """Hash the block ending at `lease.context_end`, and cache it unless its first taps were skipped or missed."""
         lease = context.lease
-        block_start = lease.known - BLOCK
+        block_start = lease.context_end - BLOCK
         if self._make_scope:
-            context.block_hash = prefix_digest(lease.tokens[block_start : lease.known], context.block_hash)
+            context.block_hash = prefix_digest(lease.tokens[block_start : lease.context_end], context.block_hash)
         else:
             context.block_hash = lease.digest
         if block_start >= lease.start:
@@ -301,7 +301,7 @@ class KeptContexts:
         if partial_rows and partial_block is None:
             # A context cannot have a gap, so without the hit's last taps all earlier ones are missed too.
             context.held.first_block = full_blocks
-            lease.start = lease.known = hit_end
+            lease.start = lease.context_end = hit_end
             partial_tokens = lease.tokens[full_blocks * BLOCK : hit_end]
             lease.start_digest = lease.digest = prefix_digest(partial_tokens, wire_digests[full_blocks])
             return
@@ -315,7 +315,7 @@ class KeptContexts:
         context.held.first_block = first_block
         lease.start = first_block * BLOCK
         lease.start_digest = wire_digests[first_block]
-        lease.known = full_blocks * BLOCK
+        lease.context_end = full_blocks * BLOCK
         lease.digest = wire_digests[full_blocks]
         if partial_block is not None:  # the request goes on writing in this block, so it needs a copy
             self.extend(lease, self.store.rows[partial_block * BLOCK :][:partial_rows])

@@ -27,7 +27,7 @@ TOKENS_PER_PAUSE = 128
 """The context tokens that a worker is assumed to prefill in `LOSS_PAUSE_S`."""
 MAX_PAUSES = 16
 """The largest factor by which a long context multiplies a backoff."""
-NS = 1_000_000_000  # nanoseconds per second
+NS_PER_S = 1_000_000_000  # nanoseconds per second
 
 WorkerState = Literal["connecting", "up", "late", "draining", "quarantined", "away", "ended", "refused"]
 """The state of a worker, as operators see it.
@@ -90,16 +90,16 @@ class DraftLease:
     """The number of entries per draft distribution, or 0 for dense ones."""
     temperature: float
     taps: TapRows
-    """The taps of the committed positions from `start` to `known`, in bf16 and with a row per position.
+    """The taps of the committed positions from `start` to `context_end`, in bf16 and with a row per position.
 
     They are kept after sending, so that a reset slot or another worker can get them again.
     """
     tokens: Sequence[int]
-    """The request's list of committed tokens, which has at least `known` of them."""
-    known: int = 0
+    """The request's list of committed tokens, which has at least `context_end` of them."""
+    context_end: int = 0
     """The end of the context: the first position whose taps the target has not delivered yet."""
     digest: bytes = EMPTY_DIGEST
-    """The hash of the tokens before `known`, seeded with `scope`. The worker checks its context against it."""
+    """The hash of the tokens before `context_end`, seeded with `scope`. The worker checks its context against it."""
     start: int = 0
     """The start of the context: the first position whose taps are still stored."""
     start_digest: bytes = EMPTY_DIGEST
@@ -157,12 +157,12 @@ class DraftLease:
     def raw_taps(self, first: int, end: int | None = None) -> memoryview | bytes:
         """Return the bytes of the taps from position `first` to `end`, by default to the last known one."""
         taps = self.opening if first < self.start and self.opening is not None else self.taps
-        rows = taps[first : self.known if end is None else end]
+        rows = taps[first : self.context_end if end is None else end]
         return rows.data.cast("B") if rows.size else b""
 
     def raw_tokens(self, first: int, end: int | None = None) -> memoryview:
         """Return the int32 bytes of the token ids from position `first` to `end`."""
-        return memoryview(array("i", self.tokens[first : self.known if end is None else end])).cast("B")
+        return memoryview(array("i", self.tokens[first : self.context_end if end is None else end])).cast("B")
 
     def worker_lost(self, now: int) -> None:
         """Start the failover clock. It runs from now, or from the unanswered round, until the next proposal."""
@@ -172,17 +172,17 @@ class DraftLease:
     @property
     def is_too_long(self) -> bool:
         """Whether the lease loses rounds with a long context, which the worker may not fit or prefill in time."""
-        return self.losses > 0 and self.known - self.start >= LONG_CONTEXT
+        return self.losses > 0 and self.context_end - self.start >= LONG_CONTEXT
 
     def prefill_grace_ns(self) -> int:
         """Return the time that a newly chosen worker gets to prefill the context before its first STEP."""
-        return int(NS * LOSS_PAUSE_S * min((self.known - self.start) / TOKENS_PER_PAUSE, MAX_PAUSES))
+        return int(NS_PER_S * LOSS_PAUSE_S * min((self.context_end - self.start) / TOKENS_PER_PAUSE, MAX_PAUSES))
 
     def pause_ns(self) -> int:
         """Return the backoff before the slot is used again: 0 after one loss, and then growing exponentially."""
-        length_factor = min((self.known - self.start) / TOKENS_PER_PAUSE, MAX_PAUSES) if self.is_too_long else 1
+        length_factor = min((self.context_end - self.start) / TOKENS_PER_PAUSE, MAX_PAUSES) if self.is_too_long else 1
         doublings = min(16, max(0, self.losses - 1))
-        return int(NS * length_factor * min(LOSS_PAUSE_MAX_S, LOSS_PAUSE_S * (2**doublings - 1)))
+        return int(NS_PER_S * length_factor * min(LOSS_PAUSE_MAX_S, LOSS_PAUSE_S * (2**doublings - 1)))
 
 
 @dataclass(frozen=True, slots=True)

@@ -13,7 +13,7 @@ from dspark.process.access.refusals import ModelNames
 from dspark_proto import HelloParameters
 from dspark_proto.transports.base import ClientTransport
 from dspark_spark.drafting.draft_link import DraftLink
-from dspark_spark.drafting.leases import NS, DraftLease, WorkerPlace, WorkerState, WorkerStatus
+from dspark_spark.drafting.leases import NS_PER_S, DraftLease, WorkerPlace, WorkerState, WorkerStatus
 from dspark_spark.drafting.link.records import LinkCounts
 
 LATE_ROUNDS = 2
@@ -87,7 +87,7 @@ class PoolWorker:
             self.backoff_until_ns = 0
         elif self.late_rounds > previous_late_rounds:
             backoff_s = min(BACKOFF_MAX_S, BACKOFF_S * 2 ** min(16, self.late_rounds - LATE_ROUNDS))
-            self.backoff_until_ns = now + int(backoff_s * NS)
+            self.backoff_until_ns = now + int(backoff_s * NS_PER_S)
 
     def can_take(self, lease: DraftLease, now: int) -> bool:
         """Return whether the worker is healthy, has a free slot, and supports the lease's sampling settings."""

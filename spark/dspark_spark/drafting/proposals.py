@@ -13,7 +13,7 @@ import numpy as np
 
 from dspark.sampling.audit import AuditPlan, AuditReport, audit_rows
 from dspark.sampling.dense import validate_dense_reply
-from dspark.sampling.dyadic import CertainRows, Float32s, Int32s, ProposalRow, RowError, RowFault, validate_reply
+from dspark.sampling.dyadic import Float32s, Int32s, OneHotRows, ProposalRow, RowError, RowFault, validate_reply
 from dspark.sampling.philox import Keys
 from dspark_proto import CONFIDENCE_MAX, ProposalReady, SupportPolicy
 
@@ -105,7 +105,7 @@ def _dense_rows(event: ProposalReady, vocab: int) -> list[ProposalRow]:
 def _sparse_rows(event: ProposalReady, vocab: int) -> Sequence[ProposalRow]:
     """Return the validated rows. Rows of a single entry take a fast path, which compares their bytes."""
     if event.support == 1 and 0 <= min(event.tokens) <= max(event.tokens) < vocab:
-        rows = CertainRows(list(event.tokens))
+        rows = OneHotRows(list(event.tokens))
         if rows.on_wire() == (list(event.entries), bytes(event.ids), bytes(event.q)):
             return rows
     shape = (event.depth, event.support)

@@ -11,8 +11,8 @@ import secrets
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
-from dspark.sampling.audit import AuditPlan, all_sound
-from dspark.sampling.dyadic import CertainRows, RowError
+from dspark.sampling.audit import AuditPlan, validate_and_audit_all
+from dspark.sampling.dyadic import OneHotRows, RowError
 from dspark.sampling.philox import Domain
 from dspark_proto import ProposalReady
 from dspark_spark.drafting.leases import DraftRequest
@@ -101,7 +101,7 @@ class ReplyReader:
         result.tables = tables
         if are_tables_valid:
             draft_count = sum([len(proposal.tokens) for proposal in result.proposals.values()])
-            result.audits_passed = self._audits.wants_of(draft_count)
+            result.audits_passed = self._audits.count_audited(draft_count)
         return result
 
     def _is_table_valid(self, table: RowTable, asked: dict[int, DraftRequest], ready: dict[int, ProposalReady]) -> bool:
@@ -112,12 +112,12 @@ class ReplyReader:
             draft_count = confidences.index(0) if self._fillers and 0 in confidences else len(confidences)
             rng_inputs = self._link.proposal_keys(request).inputs(Domain.PROPOSAL, request.anchor_position + 1)
             chains.append((start, draft_count, rng_inputs))
-        return all_sound(table.tokens, table.entries, table.ids, table.q, self._vocab, chains)
+        return validate_and_audit_all(table.tokens, table.entries, table.ids, table.q, self._vocab, chains)
 
     def _passes_audit(self, request: DraftRequest, proposal: Proposal, result: RoundProposals) -> bool:
         """Repeat the worker's draws, and return whether they give the same tokens. Quarantine the worker if not."""
-        if type(proposal.rows) is CertainRows:  # each row has one token, already compared with the draft
-            result.audits_passed += self._audits.wants_of(len(proposal.tokens))
+        if type(proposal.rows) is OneHotRows:  # each row has one token, already compared with the draft
+            result.audits_passed += self._audits.count_audited(len(proposal.tokens))
             return True
         report = audit_proposal(proposal, request.anchor_position, self._link.proposal_keys(request), self._audits)
         result.audits_passed += report.passed

@@ -31,15 +31,15 @@ class TapStore:
         self._holders = [0] * self.blocks  # the reference count of each block
         self._by_key: dict[Hashable, int] = {}
         self._key_by_block: dict[int, Hashable] = {}
-        self._idle: OrderedDict[int, None] = OrderedDict()  # cached and not held, least recently used first
+        self._evictable: OrderedDict[int, None] = OrderedDict()  # cached and not held, least recently used first
 
     @property
     def cached_bytes(self) -> int:
-        return len(self._idle) * self.rows[:BLOCK].nbytes
+        return len(self._evictable) * self.rows[:BLOCK].nbytes
 
     @property
     def held_bytes(self) -> int:
-        return (self.blocks - len(self._free) - len(self._idle)) * self.rows[:BLOCK].nbytes
+        return (self.blocks - len(self._free) - len(self._evictable)) * self.rows[:BLOCK].nbytes
 
     def make_resident(self) -> None:
         """Write to every page, so that the store's memory no longer counts as free. Call this before any other use."""
@@ -48,7 +48,7 @@ class TapStore:
     def take(self) -> int | None:
         """Allocate a block to write to. Return None if running requests hold them all."""
         if not self._free:
-            if not self._idle:
+            if not self._evictable:
                 return None
             self._evict()
         block = self._free.pop()
@@ -62,8 +62,8 @@ class TapStore:
         older_block = self._by_key.get(key)
         if older_block is not None:
             del self._key_by_block[older_block]
-            if older_block in self._idle:
-                del self._idle[older_block]
+            if older_block in self._evictable:
+                del self._evictable[older_block]
                 self._free.append(older_block)
         self._by_key[key] = block
         self._key_by_block[block] = key
@@ -74,7 +74,7 @@ class TapStore:
     def hold(self, block: int) -> None:
         """Add a reference to `block`, which protects it from eviction."""
         self._holders[block] += 1
-        self._idle.pop(block, None)
+        self._evictable.pop(block, None)
 
     def release(self, block: int) -> None:
         """Drop a reference to `block`. After the last reference, it is freed unless it is cached under a key."""
@@ -84,18 +84,18 @@ class TapStore:
         if block not in self._key_by_block:
             self._free.append(block)
             return
-        self._idle[block] = None
-        if len(self._idle) > self.cache_limit:
+        self._evictable[block] = None
+        if len(self._evictable) > self.cache_limit:
             self._evict()
 
     def discard(self, key: Hashable) -> None:
         """Evict the block of this key now, unless a request holds it."""
-        if (block := self.find(key)) is not None and block in self._idle:
-            self._idle.move_to_end(block, last=False)
+        if (block := self.find(key)) is not None and block in self._evictable:
+            self._evictable.move_to_end(block, last=False)
             self._evict()
 
     def _evict(self) -> None:
-        block, _ = self._idle.popitem(last=False)
+        block, _ = self._evictable.popitem(last=False)
         del self._by_key[self._key_by_block.pop(block)]
         self._free.append(block)
 

@@ -1,7 +1,7 @@
 """Tracks the context of each request for a drafter that reads only tokens, such as a draft model.
 
 This is the counterpart of `KeptContexts`, which stores the target's hidden states (*taps*), and has the same methods.
-A request's context is its tokens from `lease.start` to `lease.known`. Only those bounds and their hashes are updated.
+A request's context is its tokens from `lease.start` to `lease.context_end`. Only those bounds and their hashes change.
 """
 
 from collections.abc import Hashable
@@ -22,15 +22,15 @@ class TokenContexts:
     def begin(self, lease: DraftLease, computed: int, salt: Hashable) -> None:
         """Start an empty context. `computed` is ignored, since the engine's prefix cache hides no tokens."""
         lease.scope = lease.start_digest = lease.digest = self._make_scope(salt)
-        lease.start = lease.known = lease.text_start
+        lease.start = lease.context_end = lease.text_start
         self._apply_worker_limit(lease)
         lease.needs_restart = False  # no worker has it yet
 
     def extend(self, lease: DraftLease, *taps: Taps) -> None:
         """Extend the context to all tokens but the last, whatever the engine has computed of them."""
         end = max(lease.text_start, len(lease.tokens) - 1)
-        lease.digest = prefix_digest(lease.tokens[lease.known : end], lease.digest)
-        lease.known = end
+        lease.digest = prefix_digest(lease.tokens[lease.context_end : end], lease.digest)
+        lease.context_end = end
         self._apply_worker_limit(lease)
 
     def is_needed(self, lease: DraftLease) -> bool:
@@ -45,8 +45,8 @@ class TokenContexts:
             lease.start_digest = prefix_digest(tokens[lease.start : start], lease.start_digest)
             lease.start = start
             lease.needs_restart = True
-            if lease.known < start:
-                lease.known = start
+            if lease.context_end < start:
+                lease.context_end = start
                 lease.digest = lease.start_digest
 
     def end(self, lease: DraftLease) -> None:

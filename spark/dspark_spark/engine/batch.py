@@ -45,7 +45,7 @@ class ForwardBatch:
         """Return the number of rows of the decoding requests: their anchors and their drafts."""
         rows = 0
         for _, proposal in self.decoding:
-            rows += width(proposal)
+            rows += count_decode_rows(proposal)
         return rows
 
     def run_until_arrival(
@@ -137,6 +137,6 @@ class ForwardBatch:
         return sampling_rows + [row for _, rows in self.scored() for row in rows]
 
 
-def width(proposal: Proposal | None) -> int:
+def count_decode_rows(proposal: Proposal | None) -> int:
     """Return the number of batch tokens of a decoding request: its anchor and its drafts."""
     return 1 + (len(proposal.tokens) if proposal else 0)

@@ -22,9 +22,9 @@ from dspark.sampling.logprobs import LOWEST, LogprobReader, TokenLogprob
 from dspark.sampling.processors import LogitsError, NothingLeftError, greedy_token
 from dspark.sampling.verify import RoundVerdict, verify_greedy
 from dspark.startup.speculative import RejectionMethod
-from dspark_spark.engine.batch import width
+from dspark_spark.engine.batch import count_decode_rows
 from dspark_spark.engine.sequence import Sequence
-from dspark_spark.engine.split_logits import Round, SplitLogits
+from dspark_spark.engine.split_logits import RequestRows, SplitLogits
 
 TOP_K = 64
 """The logits fetched per row. This is well above the 20 logprobs that clients ask for, since bf16 has many ties."""
@@ -46,13 +46,13 @@ class DeviceRows(SplitLogits):
     def __array__(self, dtype: object = None, copy: bool | None = None) -> Logits:
         return self.logits.fetch_rows(self.rows)
 
-    def verify(self, rounds: abc.Sequence[Round], method: RejectionMethod) -> dict[int, RoundVerdict | None]:
+    def verify(self, rounds: abc.Sequence[RequestRows], method: RejectionMethod) -> dict[int, RoundVerdict | None]:
         """Return the verdicts of the greedy requests by slot. Fetch the rows of all others in one copy, for later."""
         whole_rows: list[int] = []
         top_k_rows: list[int] = []
         greedy_rounds = []
         for sequence, proposal, first_row in rounds:
-            rows = self.rows[first_row : first_row + width(proposal)]
+            rows = self.rows[first_row : first_row + count_decode_rows(proposal)]
             if sequence.greedy:
                 greedy_rounds.append((sequence, list(proposal.tokens) if proposal else [], rows))
             else:
@@ -73,7 +73,7 @@ class DeviceRows(SplitLogits):
         if not all(math.isfinite(self.logits.peaks[row]) for row in rows):  # `peaks` has each row's maximum
             return None
         if sequence.edits is None:
-            return verify_greedy([self.logits.best[row] for row in rows], drafts)
+            return verify_greedy([self.logits.argmax_ids[row] for row in rows], drafts)
         argmax_tokens: list[int] = []
         try:
             states = BlockStates(sequence.edit_state(), drafts)

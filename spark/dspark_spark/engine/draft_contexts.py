@@ -90,7 +90,7 @@ class DraftContexts:
             return
         if self.client.taps is None:
             self.client.context(lease, send=True)
-        elif lease.known > lease.start:  # the prefix cache had taps
+        elif lease.context_end > lease.start:  # the prefix cache had taps
             self.client.feed(lease)
 
     def last_taps(self, sequence: Sequence, end: int) -> Taps | None:

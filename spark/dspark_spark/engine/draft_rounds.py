@@ -10,7 +10,7 @@ With one request group, every step asks for the drafts of all decoding requests,
 Invariant: sources and depths are chosen before any draft is sampled, and never depend on a sampled value.
 """
 
-from dspark.sampling.dyadic import CertainRows
+from dspark.sampling.dyadic import OneHotRows
 from dspark.startup.speculative import PromptLookupSettings
 from dspark_proto import Lane
 from dspark_spark.drafting.client import Ask, DraftClient, PendingRound
@@ -168,7 +168,7 @@ class DraftRounds:
         for sequence, lookup_draft in batch.decoding:
             sequence.round += 1
             if lookup_draft is not None:
-                tally.asked(len(lookup_draft.tokens))
+                tally.count_requested(len(lookup_draft.tokens))
                 sequence.counters.drafted += len(lookup_draft.tokens)
                 continue
             if (depth := planned_depths[sequence.slot]) and sequence.lease is not None:
@@ -182,7 +182,7 @@ class DraftRounds:
             expected_tokens += self._planner.expected_tokens(sequence.slot, depth) if self._planner else 1
             if depth:
                 counted_drafts = 0 if self._counts_drafts_on_arrival else depth
-                tally.asked(counted_drafts)
+                tally.count_requested(counted_drafts)
                 sequence.counters.drafted += counted_drafts
                 sequence.last_accepted = None
         round_ = GroupRound(batch, pending.asked, reasons | pending.reasons, pending.replies, expected_tokens, None)
@@ -260,7 +260,7 @@ class DraftRounds:
 def _list_grammar_drafts(batch: ForwardBatch) -> dict[int, Proposal]:
     """Return the grammar drafts by slot. Like lookup drafts they need no worker and no sampling, and count as such."""
     return {
-        sequence.slot: Proposal(drafts, CertainRows(drafts), from_lookup=True)
+        sequence.slot: Proposal(drafts, OneHotRows(drafts), from_lookup=True)
         for sequence, _ in batch.decoding
         if (drafts := sequence.grammar_draft)
     }

@@ -49,7 +49,7 @@ from dspark.sampling.processors import NothingLeftError, PolicyError
 from dspark.sampling.tickets import ResidualIdentityError
 from dspark.startup.speculative import PromptLookupSettings, ResolvedDrafter
 from dspark_spark.drafting.draft_link import DraftLink
-from dspark_spark.drafting.leases import NS
+from dspark_spark.drafting.leases import NS_PER_S
 from dspark_spark.drafting.proposals import Proposal
 from dspark_spark.drafting.source import DraftSource
 from dspark_spark.engine.api import Delta
@@ -148,8 +148,8 @@ class Engine:
                 drafter_depth,
                 max_batch_tokens,
                 pass_seconds,
-                in_passes=bool(drafter and drafter.in_passes),
-                even_passes=target.even_passes,
+                in_passes=bool(drafter and drafter.is_autoregressive),
+                has_constant_pass_time=target.has_constant_pass_time,
                 reuses_graph=target.reuses_graph,
                 verifies_separately=target.verifies_separately,
             )
@@ -254,7 +254,7 @@ class Engine:
             files = None
         self.disk_tier = DiskTier(files, model, cache, self.contexts) if files else None
         if self._carried_prefixes is not None:
-            for text in reversed(hand_over.put_in(self._carried_prefixes, target, cache)):
+            for text in reversed(hand_over.import_prefixes(self._carried_prefixes, target, cache)):
                 if self.disk_tier is not None:
                     self.disk_tier.store(text)
             self._carried_prefixes = None
@@ -293,7 +293,7 @@ class Engine:
                 self.scheduler.suspend(sequence)
             self._tally.preemptions = preemptions  # that metric counts only preemptions by a full KV pool
             token_s = self._prefill_s / self._prefill_tokens if self._prefill_tokens else math.inf
-            self._carried_prefixes = hand_over.take_out(self.model, self.cache, limits, running, token_s)
+            self._carried_prefixes = hand_over.export_prefixes(self.model, self.cache, limits, running, token_s)
         if self.stage in (StepStage.VERIFY, StepStage.JUDGE):
             for _, proposal in self.current_step.batch.decoding:
                 if proposal is not None:
@@ -313,7 +313,7 @@ class Engine:
 
     def run_stage(self, events: Iterable[Event], now_ns: int) -> StageOutput:
         """Queue the events, and run the next stage. The time until the next call is attributed to this stage."""
-        self.stopwatch.advance(now_ns / NS)
+        self.stopwatch.advance(now_ns / NS_PER_S)
         self._arrived.extend(events)
         self.stage = self._stages[self.stage]()
         self._output.stage = self.stage

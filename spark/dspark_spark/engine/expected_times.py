@@ -7,7 +7,7 @@ side. The precise times of `pacing.pass_times` cannot serve here, because they c
 from collections.abc import Iterable
 
 from dspark.models.segments import Segment
-from dspark_spark.engine.batch import ForwardBatch, width
+from dspark_spark.engine.batch import ForwardBatch, count_decode_rows
 from dspark_spark.engine.pacing.pass_times import MAX_PROFILED_TOKENS
 
 ATTENTION_DOUBLING_TOKENS = 4096
@@ -21,7 +21,7 @@ WEIGHT_READING_WORK = 4
 def estimate_work(batch: ForwardBatch) -> float:
     work = 0.0
     for sequence, proposal in batch.decoding:
-        work += width(proposal) * (1 + sequence.computed / ATTENTION_DOUBLING_TOKENS)
+        work += count_decode_rows(proposal) * (1 + sequence.computed / ATTENTION_DOUBLING_TOKENS)
     for sequence, chunk_tokens in batch.prefilling:
         work += estimate_chunk_work(chunk_tokens, sequence.computed)
     return work

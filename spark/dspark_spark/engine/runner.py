@@ -294,7 +294,7 @@ class EngineRunner:
     def _ping_while_idle(self) -> None:
         """Use an idle moment to measure the round trip to at most one worker."""
         for probe in self.link.round_trip_probes if self.link else ():
-            if probe.take(self._is_idle):
+            if probe.measure_if_due(self._is_idle):
                 return
 
     def _is_idle(self) -> bool:

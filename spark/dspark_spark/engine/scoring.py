@@ -5,7 +5,7 @@ import numpy as np
 from dspark.models.segments import Logits
 from dspark.sampling.logprobs import LogprobReader, TokenLogprob
 from dspark.sampling.processors import LogitsError
-from dspark_spark.engine.batch import width
+from dspark_spark.engine.batch import count_decode_rows
 from dspark_spark.engine.device_rows import DeviceRows
 from dspark_spark.engine.step import EngineStep, PendingCommit
 
@@ -28,7 +28,7 @@ def score(step: EngineStep, reader: LogprobReader) -> None:
             except LogitsError as error:
                 outcome.error = error
         # The outcomes of the decoding requests come first. Each further outcome ends a prefill, and has one row.
-        row += width(decoding[index][1]) if index < len(decoding) else 1
+        row += count_decode_rows(decoding[index][1]) if index < len(decoding) else 1
     if not step.batch.prefilling:
         return
     for sequence, rows in step.batch.scored():

@@ -363,7 +363,7 @@ def new_sequence(
         tokens=tokens,
         context_limit=max_context,
         lane=choose_lane(request.lane, params.temperature, seeded=params.seed is not None),
-        edits=first_edits(text_request, tokenizer.eos_ids, vocab, suppressed),
+        edits=make_initial_edits(text_request, tokenizer.eos_ids, vocab, suppressed),
         token_forcer=params.token_forcer,
         prefill_end=len(prompt),
         images=images,
@@ -401,7 +401,7 @@ def sampling_policy(params: SamplingParams) -> SamplingPolicy:
     )
 
 
-def first_edits(
+def make_initial_edits(
     request: GenerateRequest, eos_ids: Iterable[int], vocab: int, suppressed: Iterable[int] = ()
 ) -> EditState | None:
     """Return the logit edits for the request's first token, or None if it has none. Raises PolicyError.

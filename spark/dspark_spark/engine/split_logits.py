@@ -9,7 +9,7 @@ from dspark.startup.speculative import RejectionMethod
 from dspark_spark.drafting.proposals import Proposal
 from dspark_spark.engine.sequence import Sequence
 
-type Round = tuple[Sequence, Proposal | None, int]
+type RequestRows = tuple[Sequence, Proposal | None, int]
 """A request, its drafts, and the index of its first row of logits."""
 
 
@@ -25,7 +25,7 @@ class SplitLogits(ABC):
         """Fetch all rows."""
 
     @abstractmethod
-    def verify(self, rounds: abc.Sequence[Round], method: RejectionMethod) -> dict[int, RoundVerdict | None]:
+    def verify(self, rounds: abc.Sequence[RequestRows], method: RejectionMethod) -> dict[int, RoundVerdict | None]:
         """Verify drafts without fetching whole rows, and return the verdicts by slot.
 
         They equal those of the module `acceptance`, which handles each request that gets no verdict here.

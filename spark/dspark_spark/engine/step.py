@@ -26,13 +26,13 @@ from dspark_spark.drafting.choice.throughput import StepSample
 from dspark_spark.drafting.leases import DraftRound, WorkerTotals
 from dspark_spark.drafting.proposals import Proposal
 from dspark_spark.engine.acceptance import sample, verify_proposal
-from dspark_spark.engine.batch import ForwardBatch, width
+from dspark_spark.engine.batch import ForwardBatch, count_decode_rows
 from dspark_spark.engine.device_rows import DeviceRows
 from dspark_spark.engine.grammar_drafts import mark_step_saving_drafts
 from dspark_spark.engine.pacing.depth import StepTiming
 from dspark_spark.engine.pacing.request_groups import GroupRound
 from dspark_spark.engine.sequence import Sequence
-from dspark_spark.engine.split_logits import Round, SplitLogits
+from dspark_spark.engine.split_logits import RequestRows, SplitLogits
 from dspark_spark.engine.substitutions import apply_forced_tokens, apply_substitution
 
 DRAFTING_LAPS = ("send", "drafter", "link", "validate")
@@ -156,13 +156,13 @@ class EngineStep:
     def decide(self, method: RejectionMethod) -> None:
         """Fill `outcomes` with the tokens to commit, for each request that samples. This commits nothing yet."""
         assert self.result is not None
-        if self.result.best is None:  # the pass has not returned the argmaxes, so its logits may be elsewhere
+        if self.result.argmax_ids is None:  # the pass has not returned the argmaxes, so its logits may be elsewhere
             self._verify_in_place(self.result, method)
         taps = self.result.taps
         workers = {slot: request.lease.worker for round_ in self.due for slot, request in round_.asked.items()}
         row = 0
         for sequence, proposal in self.batch.decoding:
-            rows = slice(row, row + width(proposal))
+            rows = slice(row, row + count_decode_rows(proposal))
             outcome = PendingCommit(sequence, proposal, taps[rows], worker=workers.get(sequence.slot))
             self._decide_request(outcome, rows, method)
             row = rows.stop
@@ -174,19 +174,19 @@ class EngineStep:
     def _verify_in_place(self, result: ForwardResult, method: RejectionMethod) -> None:
         """Verify drafts where the logits are, on a GPU or across ranks, for the requests that allow it."""
         if isinstance(result.logits, DeviceLogits):
-            on_device = DeviceRows(result.logits, range(len(result.logits.best)))
+            on_device = DeviceRows(result.logits, range(len(result.logits.argmax_ids)))
             result = ForwardResult(cast(Logits, on_device), result.taps)
             self.result = result
         if isinstance(result.logits, SplitLogits):
             self.verdicts = result.logits.verify(self._list_rounds(), method)
 
-    def _list_rounds(self) -> list[Round]:
+    def _list_rounds(self) -> list[RequestRows]:
         rounds = []
         row = 0
         completing = [(sequence, None) for sequence in self.batch.completing()]
         for sequence, proposal in [*self.batch.decoding, *completing]:
             rounds.append((sequence, proposal, row))
-            row += width(proposal)
+            row += count_decode_rows(proposal)
         return rounds
 
     def _decide_request(self, outcome: PendingCommit, rows: slice, method: RejectionMethod) -> None:
@@ -195,7 +195,7 @@ class EngineStep:
         sequence = outcome.sequence
         proposal = outcome.proposal
         logits = self.result.logits
-        argmax_ids = self.result.best
+        argmax_ids = self.result.argmax_ids
         drafts = proposal.tokens if proposal else ()
         # The pass may have found each argmax already. It gives -1 where the maximum is not finite.
         if argmax_ids is not None and sequence.edits is None and sequence.greedy and -1 not in argmax_ids[rows]:

@@ -74,7 +74,7 @@ def model_names(engine: EngineStatus, settings: EndpointSettings) -> tuple[str, 
     return (engine.model_name, *settings.model_aliases)
 
 
-def checked_model(engine: EngineStatus, settings: EndpointSettings, requested_name: str | None) -> str:
+def check_model_name(engine: EngineStatus, settings: EndpointSettings, requested_name: str | None) -> str:
     """Return the model name for the answer. Raises ApiError 404 for a name that this server does not serve."""
     if not requested_name:
         return engine.model_name

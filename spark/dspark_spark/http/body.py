@@ -19,7 +19,7 @@ from starlette.requests import Request
 from dspark import system
 from dspark_spark.http.body_budget import body_share
 from dspark_spark.http.inline_files import parse_with_files
-from dspark_spark.http.refusals import Neutral, without_refusals
+from dspark_spark.http.refusals import Neutral, check_unsupported_fields
 from dspark_spark.http.unpacking import decompress, json_object, path_of, too_large
 from dspark_spark.requests import preparation
 from dspark_spark.requests.errors import ApiError, bad_request, clip
@@ -82,7 +82,9 @@ async def read_model[Model: StrictModel](
     `refusals` has the route's unsupported fields, which are accepted only with a value that has no effect.
     """
     _, fields = await read_json(request, max_bytes, media)
-    return await preparation.run_if_large(lambda: validate_fields(model, without_refusals(fields, refusals or {})))
+    return await preparation.run_if_large(
+        lambda: validate_fields(model, check_unsupported_fields(fields, refusals or {}))
+    )
 
 
 async def read_json(request: Request, max_bytes: int, media: MediaHandling) -> tuple[memoryview, dict[str, object]]:

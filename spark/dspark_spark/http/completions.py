@@ -26,7 +26,7 @@ from dspark_spark.chat.reasoning import ReasoningParser
 from dspark_spark.chat.tools.template_adapter import TemplateAdapter
 from dspark_spark.engine.api import AsyncEngine, GenerateRequest, SamplingParams
 from dspark_spark.http import journaled_stream, refusals
-from dspark_spark.http.admission import check_priority, checked_model, is_validate_only, require_engine
+from dspark_spark.http.admission import check_model_name, check_priority, is_validate_only, require_engine
 from dspark_spark.http.answer_checks import AnswerChecks
 from dspark_spark.http.anthropic.reply import MessageReply, TokenCount
 from dspark_spark.http.anthropic.request import CountRequest, MessageRequest
@@ -138,7 +138,7 @@ class CompletionRoutes:
     async def count_tokens(self, request: Request) -> Response:
         """Count the prompt tokens of a conversation in Anthropic's format."""
         fields = await self._read_chat_body(request, CountRequest, refusals.COUNT_TOKENS)
-        checked_model(self.engine, self.settings, fields.model)
+        check_model_name(self.engine, self.settings, fields.model)
         conversation = await self._convert_messages(fields)
         conversation = await self.images.prepare(request, conversation, fields.cache_salt)
         prompt = await preparation.run(conversation.prompt, self.tokenizer, self.adapter, self.engine.max_context)
@@ -206,9 +206,9 @@ class CompletionRoutes:
 
     def _admit(self, request: Request, prefix: str, fields: GenerationFields) -> ReplyHead:
         """Run the checks that need no prompt, then choose the answer's id, creation time and model name."""
-        fields.check_together()
+        fields.check_combinations()
         check_priority(self.settings, fields.priority)
-        model = checked_model(self.engine, self.settings, fields.model)
+        model = check_model_name(self.engine, self.settings, fields.model)
         require_engine(self.engine, self.settings)
         origin = Origin(id=prefix + uuid.uuid4().hex, created=int(time.time()), model=model, local_time=datetime.now())
         if journal := find_journal(request.scope):

@@ -30,7 +30,7 @@ _STALLED_AFTER_S = 1.0
 _TLS_CLOSE_TIMEOUT_S = 2.0
 
 
-def count_affordable_connections(max_requests: int = 0, files_per_connection: int = 1) -> int:
+def choose_max_connections(max_requests: int = 0, files_per_connection: int = 1) -> int:
     """Return how many connections the server accepts, after raising its soft limit on open files for them.
 
     The goal is a connection for each of `max_requests`, and as many again for idle clients, probes and refusals. A
@@ -54,7 +54,7 @@ class ConnectionLimits:
 
     client_timeout_s: float = 60.0
     max_head_bytes: int = 64 * 1024
-    max_connections: int = field(default_factory=count_affordable_connections)
+    max_connections: int = field(default_factory=choose_max_connections)
     linger_s: float = 0.0
 
 

@@ -37,7 +37,7 @@ from dspark_spark.requests.errors import ApiError, bad_request
 from dspark_spark.requests.prompts import Ids, TokenizedPrompt
 from dspark_spark.requests.schema import LabelFields
 from dspark_spark.requests.text_limit import TextLimit
-from dspark_spark.requests.tokenizer import ServingTokenizer, spelled
+from dspark_spark.requests.tokenizer import ServingTokenizer, decode_with_special
 
 PROMPTS_AT_ONCE = 2 * CHOICES_AT_ONCE
 ANSWER_PREFIX = "Answer:"
@@ -75,7 +75,7 @@ class LabelReader:
     def admit(self, fields: LabelFields) -> str:
         """Make the checks that need no prompt, and return the model's name for the answer. Raises ApiError."""
         admission.check_priority(self.settings, fields.priority)
-        model = admission.checked_model(self.engine, self.settings, fields.model)
+        model = admission.check_model_name(self.engine, self.settings, fields.model)
         admission.require_engine(self.engine, self.settings)
         if refusal := self.settings.readout.refusal:
             raise ApiError(404, f"{model!r} is {refusal}; serve another model", code="unsupported_route")
@@ -142,8 +142,8 @@ class LabelReader:
             ids_with_prefix = self.render(sample, begins_answer=True).ids
         except ApiError:  # the template cannot continue an answer
             return False
-        before_answer = spelled(self.tokenizer, ids_with_prefix).removesuffix(ANSWER_PREFIX.encode())
-        generation_prompt = spelled(self.tokenizer, question_ids)
+        before_answer = decode_with_special(self.tokenizer, ids_with_prefix).removesuffix(ANSWER_PREFIX.encode())
+        generation_prompt = decode_with_special(self.tokenizer, question_ids)
         return before_answer != generation_prompt and before_answer.startswith(generation_prompt)
 
     def _close_reasoning(self, ids: Ids) -> Ids:
@@ -153,7 +153,7 @@ class LabelReader:
             return ids
         prefix = ANSWER_PREFIX.encode()
         starts = reversed(range(len(ids)))
-        start = next(start for start in starts if len(spelled(self.tokenizer, ids[start:])) >= len(prefix))
+        start = next(start for start in starts if len(decode_with_special(self.tokenizer, ids[start:])) >= len(prefix))
         state = parser.initial_state(ids[:start], None, False)
         if state.phase is not Phase.REASONING:
             return ids

@@ -21,7 +21,7 @@ from dspark.process.output import logs
 from dspark_spark import page_files
 from dspark_spark.http.settings import EndpointSettings
 from dspark_spark.requests.errors import ANTHROPIC_PATH, ApiError, answer_any, clip
-from dspark_spark.requests.paths import plain_path
+from dspark_spark.requests.paths import normalize_path
 
 logger = logging.getLogger("dspark_spark.http.access")
 
@@ -56,7 +56,7 @@ class RequestEnvelope:
         if scope["type"] != "http":
             await self._app(scope, receive, send)
             return
-        scope["path"] = plain_path(scope["path"])
+        scope["path"] = normalize_path(scope["path"])
         request_id = _request_id(Headers(scope=scope).get(REQUEST_ID_HEADER))
         started_s = time.monotonic()
         status = 0  # 0 until the response has begun

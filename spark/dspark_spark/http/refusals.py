@@ -211,7 +211,7 @@ class _ThreadUnsupportedError(ApiError):
         return MessagesErrorBody(_DetailedErrorFields(**fields, details={"error_code": "thread_unsupported_request"}))
 
 
-def without_refusals(body: Mapping[str, object], refusals: Mapping[str, Neutral]) -> dict[str, object]:
+def check_unsupported_fields(body: Mapping[str, object], refusals: Mapping[str, Neutral]) -> dict[str, object]:
     """Return the body without the fields in `refusals`. Raises ApiError 400 for one whose value is not neutral."""
     # `thread` is checked first, since its error makes the client retry. The retry then reports any other field.
     if "thread" in refusals and body.get("thread") is not None:

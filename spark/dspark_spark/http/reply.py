@@ -29,7 +29,7 @@ from dspark_spark.http.usage import metrics_of, speculation_of, usage_of
 from dspark_spark.requests.errors import ApiError
 from dspark_spark.requests.generation_fields import ChoiceFields
 from dspark_spark.requests.schema import ChatRequest, CompletionRequest
-from dspark_spark.requests.tokenizer import spelled
+from dspark_spark.requests.tokenizer import decode_with_special
 
 
 @dataclass(frozen=True, slots=True)
@@ -303,9 +303,9 @@ class TextReply(ChoicesReply):
     def _echoed_bytes(self, prompt: Sequence[int]) -> list[bytes]:
         """Return each prompt token's bytes: with control tokens, but without the BOS and space that tokenizers add."""
         tokenizer = self.head.logprob_formatter.tokenizer
-        pieces = [spelled(tokenizer, (token,)) for token in prompt]
+        pieces = [decode_with_special(tokenizer, (token,)) for token in prompt]
         # Tokenizing a sample text shows what the tokenizer puts before it.
-        added_prefix = spelled(tokenizer, tokenizer.encode("0", self._add_special)).rpartition(b"0")[0]
+        added_prefix = decode_with_special(tokenizer, tokenizer.encode("0", self._add_special)).rpartition(b"0")[0]
         for index, piece in enumerate(pieces):
             size = min(len(piece), len(added_prefix))
             if not size or piece[:size] != added_prefix[:size]:

@@ -17,7 +17,7 @@ from dspark_spark.chat.conversation import chat_conversation
 from dspark_spark.chat.tools.template_adapter import TemplateAdapter
 from dspark_spark.engine.api import AsyncEngine, EngineStatus
 from dspark_spark.http import refusals
-from dspark_spark.http.admission import ModelKind, checked_model, explain_wrong_route, model_names, require_engine
+from dspark_spark.http.admission import ModelKind, check_model_name, explain_wrong_route, model_names, require_engine
 from dspark_spark.http.body import ignored_headers, read_model
 from dspark_spark.http.image_intake import ImageIntake
 from dspark_spark.http.journal import find_journal
@@ -30,7 +30,7 @@ from dspark_spark.requests.errors import ApiError, bad_request, json_response, u
 from dspark_spark.requests.prompts import Ids, check_ids, text_prompt
 from dspark_spark.requests.schema import DetokenizeRequest, TokenizeRequest
 from dspark_spark.requests.text_limit import TextLimit
-from dspark_spark.requests.tokenizer import ServingTokenizer, TextTokenizer, spelled
+from dspark_spark.requests.tokenizer import ServingTokenizer, TextTokenizer, decode_with_special
 
 
 class ModelMeta(msgspec.Struct):
@@ -144,7 +144,7 @@ class StatusRoutes(ABC):
 
     async def model(self, request: Request) -> Response:
         """One of the model's names."""
-        name = checked_model(self.engine, self.settings, request.path_params["model_id"])
+        name = check_model_name(self.engine, self.settings, request.path_params["model_id"])
         return json_response(self._model_card(name))
 
     async def health(self, request: Request) -> Response:
@@ -232,7 +232,7 @@ class ServiceRoutes(StatusRoutes):
         fields = await read_model(
             request, TokenizeRequest, self.settings.max_body_bytes, refusals.TOKENIZE, media=self.images.media
         )
-        checked_model(self.engine, self.settings, fields.model)
+        check_model_name(self.engine, self.settings, fields.model)
         ids, ignored_fields = await self._tokenize_request(request, fields)
         body = Tokenized(len(ids), self.engine.max_context, ids)
         return json_response(body, headers=await ignored_headers(fields, ignored_fields))
@@ -240,7 +240,7 @@ class ServiceRoutes(StatusRoutes):
     async def detokenize(self, request: Request) -> Response:
         """The text of token ids."""
         fields = await read_model(request, DetokenizeRequest, self.settings.max_body_bytes, refusals.DETOKENIZE)
-        checked_model(self.engine, self.settings, fields.model)
+        check_model_name(self.engine, self.settings, fields.model)
         text = await preparation.run(self._detokenize, fields.tokens)
         return json_response(Detokenized(text), headers=await ignored_headers(fields))
 
@@ -248,7 +248,7 @@ class ServiceRoutes(StatusRoutes):
         """The tokenizer's named tokens and its chat template."""
         tokenizer = self.tokenizer
         named_tokens = {
-            "eos_token": spelled(tokenizer, tokenizer.eos_ids[:1]).decode("utf-8", "replace"),
+            "eos_token": decode_with_special(tokenizer, tokenizer.eos_ids[:1]).decode("utf-8", "replace"),
             **tokenizer.named_tokens,
         }
         eos, bos, pad, unknown = (named_tokens.get(f"{name}_token") or None for name in ("eos", "bos", "pad", "unk"))

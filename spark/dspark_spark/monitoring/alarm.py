@@ -19,7 +19,7 @@ from dspark_spark.drafting.leases import WorkerStatus
 
 logger = logging.getLogger(__name__)
 
-PROPOSALS = 64
+MIN_PROPOSALS = 64
 """The number of proposals from which `ZeroAcceptance` and `PoorFit` draw a conclusion."""
 OTHER_RELEASE = (
     "a requantised target may come from another release than the drafter, as DeepSeek-V4.1 has two: "
@@ -37,7 +37,7 @@ class ZeroAcceptance:
         self._alarms = alarms
         self._rejected_in_a_row = 0
         self._reason = (
-            f"no draft was accepted in the last {PROPOSALS} proposals: the drafter does not fit the target, it is "
+            f"no draft was accepted in the last {MIN_PROPOSALS} proposals: the drafter does not fit the target, it is "
             "broken, or a request's grammar or logit_bias bans its drafts; answers are right but no faster; "
             f"{OTHER_RELEASE}"
         )
@@ -45,7 +45,7 @@ class ZeroAcceptance:
     def record(self, proposals: int, accepted: int) -> None:
         """Record that `proposals` were verified, of which `accepted` had their first draft accepted."""
         self._rejected_in_a_row = 0 if accepted else self._rejected_in_a_row + proposals
-        self._alarms.set(self.NAME, self._reason if self._rejected_in_a_row >= PROPOSALS else None)
+        self._alarms.set(self.NAME, self._reason if self._rejected_in_a_row >= MIN_PROPOSALS else None)
 
 
 class PoorFit:
@@ -74,7 +74,7 @@ class PoorFit:
         if is_paused:
             self._paused_steps += 1
         is_given_up = self._accepted == 0 and self._paused_steps >= self.PAUSED_STEPS
-        needed_proposals = self.PROPOSALS_IF_PAUSED if is_given_up else PROPOSALS
+        needed_proposals = self.PROPOSALS_IF_PAUSED if is_given_up else MIN_PROPOSALS
         is_poor = self._proposals >= needed_proposals and self._accepted < self.WARNED_BELOW * self._proposals
         if self._has_warned or not is_poor:
             return

@@ -67,7 +67,7 @@ def stage_views(facts: Mapping[str, Any]) -> list[StageView]:
     ]
 
 
-def views(facts: Mapping[str, Any]) -> list[WorkerView]:
+def worker_views(facts: Mapping[str, Any]) -> list[WorkerView]:
     """Format the workers in `facts`, which is the engine's description from /ready."""
     workers = facts.get("workers", ())
     local_addresses = [worker["address"] for worker in workers if worker.get("place") == "own"]

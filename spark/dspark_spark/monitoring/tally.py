@@ -37,7 +37,7 @@ class StepTally:
     lookups: LookupCounts = NO_LOOKUPS
     decode_time: DecodeTime = NO_DECODE_TIME
 
-    def asked(self, depth: int, times: int = 1) -> None:
+    def count_requested(self, depth: int, times: int = 1) -> None:
         """Count `times` requests for a proposal of `depth` tokens."""
         self.drafts += times
         self.drafted += depth * times

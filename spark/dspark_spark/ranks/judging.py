@@ -1,6 +1,6 @@
 """Verifies draft tokens against logits that are sharded over tensor-parallel ranks, without gathering them.
 
-A *row* is the logits of one position, and a `Round` is a request with its draft tokens and its first row. Greedy
+A *row* is the logits of one position, and a `RequestRows` is a request with its draft tokens and its first row. Greedy
 requests are mostly decided by the argmaxes that the forward pass returns. For the others, rank 0 sends small queries to
 all ranks (see `dspark.sampling.group_verification`). *Tickets* are the target's probabilities as integers.
 """
@@ -19,7 +19,7 @@ from dspark.sampling.target_shards import Query
 from dspark.sampling.verify import RoundVerdict, verify_greedy, verify_match, verify_ratio
 from dspark.startup.speculative import RejectionMethod
 from dspark_proto import Lane
-from dspark_spark.engine.split_logits import Round, SplitLogits
+from dspark_spark.engine.split_logits import RequestRows, SplitLogits
 from dspark_spark.ranks.plans import Answer, Fetch
 from dspark_spark.ranks.rank import TensorParallelRank
 
@@ -53,7 +53,7 @@ class GroupLogits(SplitLogits):
     def fetch_row(self, row: int) -> Logits:
         return cast(Logits, self._fetch([row])[0])
 
-    def verify(self, rounds: Sequence[Round], method: RejectionMethod) -> dict[int, RoundVerdict | None]:
+    def verify(self, rounds: Sequence[RequestRows], method: RejectionMethod) -> dict[int, RoundVerdict | None]:
         verdicts: dict[int, RoundVerdict | None] = {}
         undecided_rounds: dict[int, ShardedRound] = {}
         for sequence, proposal, row in rounds:
@@ -85,7 +85,7 @@ def _verify_by_argmax(round_: ShardedRound, argmax_ids: list[int]) -> RoundVerdi
     return verdict
 
 
-def _describe_round(round_: Round, method: RejectionMethod) -> ShardedRound:
+def _describe_round(round_: RequestRows, method: RejectionMethod) -> ShardedRound:
     """Return what `verify_rounds` needs of a round, including the rule of the request's acceptance mode."""
     sequence, proposal, first_row = round_
     drafts = proposal.tokens if proposal else []

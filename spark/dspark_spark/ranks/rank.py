@@ -63,7 +63,7 @@ class _LocalLogits:
         logits = self._logits
         for row, index in self._indices.items():
             if isinstance(logits, DeviceLogits):
-                yield row, logits.best[index], logits.peaks[index]
+                yield row, logits.argmax_ids[index], logits.peaks[index]
             else:
                 argmax = int(logits[index].argmax())
                 yield row, argmax, logits[index, argmax]

@@ -53,7 +53,7 @@ class SamplingDefaults:
 
 _SAMPLER_NAMES = ("temperature", "top_p", "top_k", "min_p")
 NAMES = (*_SAMPLER_NAMES, "repetition_penalty", "max_tokens", "presence_penalty", "frequency_penalty")
-OBEYED = (*NAMES, *_OPENAI_NAMES, "do_sample", "stop_strings", "repeat_last_n")
+SUPPORTED_CONFIG_KEYS = (*NAMES, *_OPENAI_NAMES, "do_sample", "stop_strings", "repeat_last_n")
 """The keys of a generation config that `read_defaults` reads."""
 
 

@@ -216,7 +216,7 @@ class GenerationFields(LlamaCppFields):
     safety_identifier: object = None
     prompt_cache_key: object = None
 
-    def check_together(self) -> None:
+    def check_combinations(self) -> None:
         """Raise ApiError 400 for values that are each in range, but cannot be served."""
         if self.stream_options is not None and not self.stream:
             raise bad_request("stream_options: only allowed with stream=true", "stream_options")
@@ -230,7 +230,7 @@ class GenerationFields(LlamaCppFields):
     def stops(self) -> Sequence[str]:
         return self.stop or ()
 
-    def asked_tokens(self) -> int | None:
+    def requested_max_tokens(self) -> int | None:
         """Return the request's limit on generated tokens, under whichever name it has, or None without a limit."""
         return self.max_completion_tokens or self.max_tokens
 
@@ -283,15 +283,15 @@ class ChoiceFields(GenerationFields):
     return_progress: Switch = None
     dspark_token_origins: Switch = None
 
-    def check_together(self) -> None:
-        super().check_together()
+    def check_combinations(self) -> None:
+        super().check_combinations()
         n, best_of = self.choice_counts()
         if best_of < n:
             raise bad_request(f"best_of: give at least n, which is {n}", "best_of")
         if best_of > n and self.stream:
             message = "best_of: the best choices are known only at the end; remove it, or send stream=false"
             raise bad_request(message, "best_of")
-        if self.asked_tokens() == 0 and not self.echo and self.prompt_logprobs is None:
+        if self.requested_max_tokens() == 0 and not self.echo and self.prompt_logprobs is None:
             raise bad_request("max_tokens: give 1 or more; 0 needs echo or prompt_logprobs", "max_tokens")
         if self.logprob_token_ids and self.top_count() is None:
             raise bad_request("logprob_token_ids: only allowed with logprobs", "logprob_token_ids")

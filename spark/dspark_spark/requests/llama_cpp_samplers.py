@@ -13,7 +13,7 @@ from functools import lru_cache
 from dspark_spark.engine.api import MAX_TAIL_TOKENS, Breakers, DryPenalty, SamplingParams
 from dspark_spark.requests.errors import unsupported_parameter
 from dspark_spark.requests.generation_fields import GenerationFields
-from dspark_spark.requests.tokenizer import ServingTokenizer, spelled
+from dspark_spark.requests.tokenizer import ServingTokenizer, decode_with_special
 
 _DEFAULT_BREAKERS = ("\n", ":", '"', "*")
 _MAX_BREAKER_BYTES = 40
@@ -32,7 +32,7 @@ def add_llama_cpp_samplers(
     """Return `params` with what the request asks for under llama.cpp's names. Raises ApiError 400."""
     if (chain := (fields.model_extra or {}).get("samplers")) and not _is_default_chain(chain):
         raise unsupported_parameter("samplers", remedy="remove it, and switch a sampler off by its own field")
-    if fields.n_predict is not None and fields.n_predict >= 0 and fields.asked_tokens() is None:
+    if fields.n_predict is not None and fields.n_predict >= 0 and fields.requested_max_tokens() is None:
         params = replace(params, max_tokens=max(fields.n_predict, params.min_tokens))
     if fields.repeat_penalty is not None and fields.repetition_penalty is None:
         penalty = min(fields.repeat_penalty, 1e30)  # logits must stay finite in FP32
@@ -97,7 +97,7 @@ def _tokenize_breakers(tokenizer: ServingTokenizer, breakers: frozenset[bytes]) 
     first_bytes = {breaker[0] for breaker in breakers}
     tails_by_token: dict[int, set[tuple[int, ...]]] = defaultdict(set)
     for token in range(tokenizer.vocab_size):
-        piece = spelled(tokenizer, (token,))
+        piece = decode_with_special(tokenizer, (token,))
         if first_bytes.isdisjoint(piece):
             continue
         if has_breaker := any_breaker.search(piece):

@@ -53,7 +53,7 @@ def sampling_params(
         min_tokens=fields.min_tokens or 0,
         bad_words=word_sequences(tokenizer, fields.bad_words or ()),
         allowed_token_ids=None if allowed_ids is None else check_ids(tokenizer, allowed_ids, "allowed_token_ids"),
-        max_tokens=_value_or_default(fields.asked_tokens(), default_max_tokens),
+        max_tokens=_value_or_default(fields.requested_max_tokens(), default_max_tokens),
         logprobs=(fields.top_count() or 0) if best_of > n else fields.top_count(),  # `best_of` ranks by logprobs
         prompt_logprobs=fields.prompt_top_count(),
         logprob_token_ids=check_ids(tokenizer, fields.extra_logprob_ids(), "logprob_token_ids"),
@@ -178,7 +178,7 @@ def truncate_prompt(
 
 def capped_headers(fields: GenerationFields, requests: Sequence[GenerateRequest]) -> dict[str, str]:
     """Return the response header with the lowest `max_tokens` of any choice, if that is less than was requested."""
-    requested_tokens = fields.asked_tokens()
+    requested_tokens = fields.requested_max_tokens()
     granted_tokens = min(request.params.max_tokens for request in requests)
     if requested_tokens is not None and granted_tokens < requested_tokens:
         return {CAPPED_HEADER: str(granted_tokens)}

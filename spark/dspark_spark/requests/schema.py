@@ -48,8 +48,8 @@ class ChatRequest(TemplateFields, ChoiceFields):
     prediction: Prediction | None = optional('an object such as {"type": "content", "content": "the expected text"}')
     dspark_chat: Switch = None
 
-    def check_together(self) -> None:
-        super().check_together()
+    def check_combinations(self) -> None:
+        super().check_combinations()
         if self.top_logprobs and not self.logprobs:
             raise bad_request("top_logprobs: only allowed with logprobs=true", "top_logprobs")
 
@@ -76,8 +76,8 @@ class CompletionRequest(ChoiceFields):
     logprobs: TopCount = None
     add_special_tokens: Switch = None
 
-    def check_together(self) -> None:
-        super().check_together()
+    def check_combinations(self) -> None:
+        super().check_combinations()
         if self.logprob_token_ids and self.echo:
             message = "logprob_token_ids: they are read only for generated tokens; remove echo"
             raise bad_request(message, "logprob_token_ids")

@@ -90,7 +90,7 @@ class ServingTokenizer(TextTokenizer, Protocol):
         ...
 
 
-def spelled(tokenizer: ServingTokenizer, ids: Sequence[int]) -> bytes:
+def decode_with_special(tokenizer: ServingTokenizer, ids: Sequence[int]) -> bytes:
     """Decode the ids to bytes, including the texts of special tokens, which `decode_bytes` skips."""
     special = tokenizer.special_texts
     return b"".join(

@@ -126,7 +126,7 @@ class PipelineTarget(CacheLeader):
         """An entry of /ready for each pipeline stage, which each pass updates in place."""
         self._relay = relay
         self._group = relay.group
-        self._last = last  # the host's own stage
+        self._host_stage = last  # the host's own stage
         self.stages = stages
         self._overhead_tokens = overhead_tokens
         self._saved_layers = saved_layers
@@ -172,7 +172,7 @@ class PipelineTarget(CacheLeader):
             stage.last_pass_s = 0.0
         with self._group.together():
             self._group.check()
-            embedded = self._last.embed(self._local.caches[cache.name], segments)
+            embedded = self._host_stage.embed(self._local.caches[cache.name], segments)
             logit_row_indices = np.arange(len(embedded)) if logit_rows is None else np.array(logit_rows, np.int64)
             if not ((logit_row_indices >= 0) & (logit_row_indices < len(embedded))).all():
                 raise ValueError(f"logits are asked of a row outside the {len(embedded)} of the pass")
@@ -244,7 +244,7 @@ class PipelineTarget(CacheLeader):
         row_count = len(batch.rows)
         tap_count = len(select_taps(self.description.layers, stage.layers, batch.tap_layers))
         tap_bytes = 2 * row_count * tap_count * self.description.hidden_size
-        residual_bytes = 4 * row_count * self._last.input_width
+        residual_bytes = 4 * row_count * self._host_stage.input_width
         work = estimate_segments_work(batch.plan.segments)
 
         def pass_on(rows: messages.Rows, duration_s: float) -> None:
@@ -266,7 +266,7 @@ class PipelineTarget(CacheLeader):
         self._relay.wait_until(lambda: batch.residual is not None)
         assert batch.residual is not None
         started_s = time.perf_counter()
-        result = self._last.forward(
+        result = self._host_stage.forward(
             self._local.caches[batch.plan.cache],
             batch.plan.segments,
             tap_layers=batch.tap_layers,
@@ -274,7 +274,8 @@ class PipelineTarget(CacheLeader):
             residual=np.frombuffer(batch.residual, np.float32).reshape(len(batch.rows), -1),
         )
         self.stages[-1].last_pass_s += time.perf_counter() - started_s
-        return ForwardResult(result.logits, np.concatenate([*batch.taps, result.taps], axis=1), best=result.best)
+        joined_taps = np.concatenate([*batch.taps, result.taps], axis=1)
+        return ForwardResult(result.logits, joined_taps, argmax_ids=result.argmax_ids)
 
     def _finish_all(self, batches: Iterable[_MicroBatch], logit_rows: np.ndarray) -> ForwardResult:
         """Finish the micro-batches in order. Each overwrites the last one's logits, so those are copied."""
@@ -284,16 +285,16 @@ class PipelineTarget(CacheLeader):
         for batch in batches:
             output_indices = np.flatnonzero((logit_rows >= batch.rows.start) & (logit_rows < batch.rows.stop))
             result = self._finish_one(batch, logit_rows[output_indices] - batch.rows.start)
-            assert result.best is not None
+            assert result.argmax_ids is not None
             logits[output_indices] = result.logits
-            argmax_ids[output_indices] = result.best
+            argmax_ids[output_indices] = result.argmax_ids
             taps.append(result.taps)
         all_taps = np.concatenate(taps)
         is_computed = logit_rows < len(all_taps)
         if not is_computed.all():
             logits = logits[is_computed]
             argmax_ids = argmax_ids[is_computed]
-        return ForwardResult(logits, all_taps, best=argmax_ids.tolist())
+        return ForwardResult(logits, all_taps, argmax_ids=argmax_ids.tolist())
 
     def _record_pass(self, duration_s: float) -> None:
         """Update each pipeline stage's share of the time of recent passes."""

@@ -51,7 +51,7 @@ def routes(
         facts = engine.describe()
         rounds = trace.latest(ROUNDS_SHOWN)
         served_model = {"model": engine.model_name, "takes_images": takes_images}
-        machines = {"workers": pool_view.views(facts), "stages": pool_view.stage_views(facts)}
+        machines = {"workers": pool_view.worker_views(facts), "stages": pool_view.stage_views(facts)}
         speedup = pool_view.describe_speedup(facts)
         return _json_response({**served_model, "engine": facts, **machines, "speedup": speedup, "rounds": rounds})
 

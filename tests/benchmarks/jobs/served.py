@@ -59,7 +59,7 @@ class ServedWorkload(ABC):
 
         def measure(server: ChildServer, repetition: int) -> Sample:
             bodies = requests().of_repetition(repetition)
-            with testbed.runner.cores_watched(server):
+            with testbed.runner.record_other_cpu_use(server):
                 sample = self.send(server, bodies)
             server.wait_until_idle()  # its idle-time work would slow down the next arm
             return sample

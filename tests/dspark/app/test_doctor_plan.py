@@ -19,7 +19,7 @@ def hollow(tmp_path_factory):
     @cache
     def written(name):
         file = tmp_path_factory.mktemp("hollow") / f"{name}.gguf"
-        random_gguf.write(file, random_gguf.named(name, None), "Q4_K_M", print, hollow=True)
+        random_gguf.write(file, random_gguf.published_sizes_of(name, None), "Q4_K_M", print, hollow=True)
         return str(file)
 
     return written
@@ -28,7 +28,7 @@ def hollow(tmp_path_factory):
 @pytest.fixture
 def doctor(monkeypatch):
     monkeypatch.setattr(cores, "prepare", lambda chosen: None)
-    monkeypatch.setattr("dspark.startup.drafter_choice.small_models", lambda target: [])  # they lie on the hub
+    monkeypatch.setattr("dspark.startup.drafter_choice.list_draft_models", lambda target: [])  # they lie on the hub
     return lambda *words: CliRunner().invoke(cli.app, ["doctor", *words, "--json"], catch_exceptions=False)
 
 

@@ -411,7 +411,7 @@ def test_make_serve_installs_it_where_it_is_needed_or_brings_a_gpu(
     machine(*things)
     installer.good = set() if pip_status else set(built)
     if target == "ours":
-        monkeypatch.setattr(llama_setup, "servable", lambda source: None)
+        monkeypatch.setattr(llama_setup, "check_servable", lambda source: None)
     where = {"foreign": foreign, "ours": foreign, "directory": str(tiny_pair.target)}.get(target, target)
     assert llama_setup.main(where) == status
     monkeypatch.setenv(library.SWITCH, "0")

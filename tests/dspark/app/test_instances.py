@@ -138,7 +138,7 @@ def test_a_server_that_only_shares_the_home_is_neither_asked_nor_stopped(foreign
         dspark("stop")
     here = publish(process_identity=system.identify_process(os.getpid()))
     assert registry.running() == [here]
-    assert registry.known() == [elsewhere, here]
+    assert registry.list_recorded_servers() == [elsewhere, here]
 
 
 @pytest.mark.parametrize(
@@ -164,7 +164,7 @@ def test_a_server_with_older_files_does_not_answer_for_the_model(tmp_path, capsy
 def test_the_latest_logs_outlive_their_servers():
     for number in range(9):
         server(81, has_crashed=True, log=f"start {number}\n")
-    assert len(registry.known()) == registry.KEPT_LOGS + 1
+    assert len(registry.list_recorded_servers()) == registry.KEPT_LOGS + 1
     assert (dspark("logs"), dspark("logs", "81", "--previous")) == ("start 8\n", "start 7\n")
 
 

@@ -17,7 +17,7 @@ def test_flags_and_variables_name_the_same_rank_and_gpu():
         place(ParallelismOptions(), environment),
     ):
         assert (found.rank, found.size, found.address, found.port) == (3, 4, "fd00::1", 29500)
-        assert found.share_of(ModelOptions(device="cuda:2")).device == "cuda:3"
+        assert found.options_for_rank(ModelOptions(device="cuda:2")).device == "cuda:3"
     assert place(ParallelismOptions(), environment).size == 1, "a child would take itself for a rank"
 
 

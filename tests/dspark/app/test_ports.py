@@ -20,7 +20,7 @@ def held() -> Iterator[socket.socket]:
 
 
 def test_a_held_port_is_refused_to_clients_and_to_a_second_server(held: socket.socket) -> None:
-    port = ports.number([held])
+    port = ports.bound_port([held])
     with pytest.raises(ConnectionRefusedError):
         socket.create_connection(("127.0.0.1", port), timeout=10)
     with pytest.raises(UserError, match=f"--port {port}: .*give another port"):
@@ -28,7 +28,7 @@ def test_a_held_port_is_refused_to_clients_and_to_a_second_server(held: socket.s
 
 
 def test_connections_of_a_server_that_has_ended_do_not_keep_its_port(held: socket.socket) -> None:
-    port = ports.number([held])
+    port = ports.bound_port([held])
     ports.allow_restart([held])
     held.listen()
     with socket.create_connection(("127.0.0.1", port), timeout=10) as client:
@@ -68,4 +68,4 @@ def test_a_listener_is_noticed_where_a_second_socket_could_bind_beside_it(monkey
     with socket.create_server(("127.0.0.1", 0), reuse_port=True) as listener:
         for host in ("127.0.0.1", "0.0.0.0"):
             with pytest.raises(UserError, match="another program has it"):
-                ports.take_port(host, ports.number([listener]))
+                ports.take_port(host, ports.bound_port([listener]))

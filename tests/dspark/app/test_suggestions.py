@@ -101,7 +101,7 @@ def test_bonsai_is_suggested_with_a_caveat_and_the_caches_of_its_base(name, base
 def test_the_catalog_agrees_with_the_engine(model, tmp_path):
     (name,) = (name for name in published_sizes.MODELS if name in model.name.lower())
     path = tmp_path / "model.gguf"
-    random_gguf.write(path, random_gguf.named(name, None), "Q4_K_M", lambda line: None, hollow=True)
+    random_gguf.write(path, random_gguf.published_sizes_of(name, None), "Q4_K_M", lambda line: None, hollow=True)
     engine = register.choose(locate(str(path)).source, ModelEngineOptions(dtype="packed", role="verifier"))
     footprint = engine.footprint()
     assert model.footprint == {field: getattr(footprint, field) for field in model.footprint}

@@ -251,9 +251,9 @@ def read_page_with_crash_and_hang(report, folder):
 
 @pytest.mark.slow
 def test_on_the_mock_a_crash_and_a_hang_cost_no_other_result(tmp_path):
-    from dspark.random_models.tiny_pair import write_target_with_head
+    from dspark.random_models.tiny_pair import write_target_with_mtp_head
 
-    target = write_target_with_head(tmp_path / "secret-model")
+    target = write_target_with_mtp_head(tmp_path / "secret-model")
     options = ("--device", "cuda", "--target", str(target))
     report = start_report(tmp_path, "tests.lab.fake_cuda", *options, crash="experts", hang="recurrent_layers")
     page = read_page_with_crash_and_hang(report, tmp_path)

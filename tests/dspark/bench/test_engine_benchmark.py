@@ -114,12 +114,12 @@ def test_the_cores_of_the_two_roles() -> None:
         split_cores([(0,)])
 
 
-def repetition(seconds, text="abc", rounds=0, accepted=0, counts=None, first_s=1.0):
+def repetition(seconds, text="abc", rounds=0, accepted=0, counts=None, ttft_s=1.0):
     """One answer of seven tokens."""
     said = {"rounds": rounds, "drafted": 4 * rounds, "verified": 4 * rounds, "accepted": accepted}
     said["target_only_steps"] = 6 - rounds - accepted
     return Repetition.of(
-        seconds, [TimedCompletion(first_s, seconds, 9, 7, 0, text=text, speculation=said)], counts=counts
+        seconds, [TimedCompletion(ttft_s, seconds, 9, 7, 0, text=text, speculation=said)], counts=counts
     )
 
 
@@ -128,7 +128,7 @@ def test_figures_count_decode_steps_only() -> None:
     counts = {f'spec_decode_num_accepted_tokens_per_pos_total{{position="{at}"}}': n for at, n in enumerate((2, 1, 0))}
     arms = {
         "alone": [repetition(7.0)],
-        "speculative": [repetition(3.5, rounds=2, accepted=3, counts=counts, first_s=1.5)],
+        "speculative": [repetition(3.5, rounds=2, accepted=3, counts=counts, ttft_s=1.5)],
     }
     result = speculation_report.result_of(BenchRecord({"t0": arms}), {})
     assert (result["tokens_per_step_t0"], result["acceptance_per_position_t0"]) == (2.0, [1.0, 0.5])

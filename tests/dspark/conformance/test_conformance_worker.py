@@ -33,7 +33,8 @@ def test_a_worker_that_reads_tokens_passes_the_cases_of_its_version(peer: int, f
 
 
 def test_a_worker_that_takes_cancel_for_close_is_found(testee: harness.Testee, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("dspark_workers.leases.WorkerLeases.place", lambda *_: None)  # RESET finds nothing to renew
+    # RESET finds nothing to renew.
+    monkeypatch.setattr("dspark_workers.leases.WorkerLeases.open_context", lambda *_: None)
     results = harness.run(testee, harness.select(harness.Role.DRAFTER, ("DSP2-GEN-010",)))
     assert [r.case.id for r in results if not r.good] == ["DSP2-GEN-010"]
 

@@ -36,7 +36,7 @@ class BigramSpec:
     max_depth: int = 8
     default_depth: int = 3
     default_support: None = None
-    tail: int = 1
+    sliding_window: int = 1
     draft_window: int | None = None
     max_context: int = POSITION_MAX
 
@@ -64,7 +64,7 @@ class BigramDrafter:
 
     stop_below = 0.0
     works_ahead = False
-    even_passes = True
+    has_constant_pass_time = True
 
     def __init__(self, table: Logits) -> None:
         self._table = table
@@ -78,7 +78,7 @@ class BigramDrafter:
 
     def add_taps(self, slot: int, first: int, taps: Taps) -> None: ...
 
-    def move(self, slot: int, start: int) -> None: ...
+    def slide_window(self, slot: int, start: int) -> None: ...
 
     def catch_up(self) -> bool:
         return False

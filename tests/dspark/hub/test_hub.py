@@ -205,7 +205,7 @@ def test_mistrals_vocabulary_is_fetched_where_there_is_no_other(hub, has_both):
 
 def test_a_shard_with_only_a_vision_tower_is_not_downloaded_and_still_counts_for_the_identity(hub, tmp_path):
     whole = tiny_hybrid.write(tmp_path / "whole")
-    tensors = safetensors_file.raw(whole / SINGLE)
+    tensors = safetensors_file.map_raw_tensors(whole / SINGLE)
     places = {name: "2.safetensors" if "visual" in name else "1.safetensors" for name in tensors}
     for file in set(places.values()):
         safetensors_file.write(whole / file, {name: tensors[name] for name in tensors if places[name] == file})

@@ -17,7 +17,7 @@ from dspark_spark.chat.tools.template_adapter import probe_template
 from dspark_spark.http import EndpointSettings
 from dspark_spark.requests.generation_fields import GenerationFields
 from dspark_spark.requests.sampling_parameters import sampling_params
-from dspark_spark.requests.tokenizer import spelled
+from dspark_spark.requests.tokenizer import decode_with_special
 from tests.dspark.hub.other_programs import OWN_HOST, pulled
 
 SYSTEM = "You are the help desk of a bakery."
@@ -40,7 +40,7 @@ def test_the_system_prompt_opens_a_chat_that_has_none(home):
     def prompt(name, *messages):
         tokenizer = resolve(name).tokenizer().with_template(TEMPLATE)
         ids = Conversation(list(messages), None).prompt(tokenizer, probe_template(tokenizer), 1000)
-        return spelled(tokenizer, ids).decode()
+        return decode_with_special(tokenizer, ids).decode()
 
     assert prompt("bot", QUESTION) == f"[system: {SYSTEM}][user: Who?]"
     assert prompt("bot", {"role": "system", "content": "Mine."}, QUESTION) == "[system: Mine.][user: Who?]"
@@ -51,28 +51,31 @@ def test_the_system_prompt_opens_a_chat_that_has_none(home):
 def test_a_sampler_that_dspark_lacks_is_refused(home, parameters):
     create(home, "bot", params=json.dumps(parameters))
     with pytest.raises(UserError, match=f"sets {next(iter(parameters))}, .* --generation-config vllm"):
-        endpoints.sampling_defaults("bot", "auto", "{}")
-    assert not endpoints.sampling_defaults("bot", "vllm", "{}").changed()
+        endpoints.read_and_print_sampling_defaults("bot", "auto", "{}")
+    assert not endpoints.read_and_print_sampling_defaults("bot", "vllm", "{}").changed()
 
 
 def test_the_parameters_are_defaults_over_those_of_the_gguf(home, capsys):
     parameters = {"temperature": 0, "top_k": 7, "repeat_penalty": 1.2, "num_predict": 9, "stop": ["END"]}
     create(home, "bot", params=json.dumps(parameters | {"num_ctx": 4096, "mirostat": 0}))
     pair = resolve("bot")
-    defaults = endpoints.sampling_defaults(pair.target.located.on_disk, "auto", "{}")
+    defaults = endpoints.read_and_print_sampling_defaults(pair.target.located.on_disk, "auto", "{}")
     assert "are ignored" not in capsys.readouterr().out
     params = sampling_params(GenerationFields(), pair.tokenizer(), defaults, 100)
     assert (params.temperature, params.top_k, params.max_tokens, params.stop) == (0, 7, 9, ("END",))
     assert (params.repetition_penalty, params.repetition_window) == (1.2, 64)
     own = sampling_params(GenerationFields(temperature=1, stop="X"), pair.tokenizer(), defaults, 100)
     assert (own.temperature, own.stop) == (1, ("X",))
-    assert endpoints.sampling_defaults("bot", "auto", '{"repetition_penalty": 1.1}').repetition_window is None
+    assert (
+        endpoints.read_and_print_sampling_defaults("bot", "auto", '{"repetition_penalty": 1.1}').repetition_window
+        is None
+    )
 
 
 @pytest.mark.parametrize(("last_n", "window"), [(-1, None), (0, 0), (256, 256)])
 def test_ollamas_values_for_no_limit(home, last_n, window):
     create(home, "bot", params=json.dumps({"num_predict": -1, "repeat_penalty": 1.2, "repeat_last_n": last_n}))
-    defaults = endpoints.sampling_defaults("bot", "auto", "{}")
+    defaults = endpoints.read_and_print_sampling_defaults("bot", "auto", "{}")
     assert (defaults.max_tokens, defaults.repetition_window, defaults.temperature) == (None, window, 0.5)
 
 

@@ -31,18 +31,18 @@ LARGER_QWEN = "unsloth/Qwen3.5-9B-MTP-GGUF:Q4_K_M"
     ],
 )
 def test_a_copy_is_recognised(name):
-    assert family_names.find_namesake(name).name == QWEN
+    assert family_names.find_catalog_equivalent(name).name == QWEN
 
 
 @pytest.mark.parametrize(
     "name", ["Qwen/Qwen3.5-4B-Base", "qwen3.5:14b", "qwen3:4b", "me/Qwen3.5-4B-Poet", "qwen3.5", ""]
 )
 def test_another_model_is_no_copy(name):
-    assert family_names.find_namesake(name) is None
+    assert family_names.find_catalog_equivalent(name) is None
 
 
 def test_every_entry_is_its_own_namesake():
-    assert tuple(family_names.find_namesake(model.name) for model in catalog.read()) == catalog.read()
+    assert tuple(family_names.find_catalog_equivalent(model.name) for model in catalog.read()) == catalog.read()
 
 
 def write_unreadable_model(home, name, layers):

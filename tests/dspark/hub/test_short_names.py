@@ -69,7 +69,7 @@ def test_a_new_entry_of_the_catalog_takes_no_name_from_a_downloaded_model(downlo
     download(downloaded)
     assert canonical_name("muse-glimmer:30b") == downloaded
     assert short_names.select("muse-glimmer:30b", [downloaded]) == [downloaded]
-    assert "unsloth/Muse-Glimmer-30B-GGUF:UD-Q4_K_XL" in map(short_names.name_to_type, catalog.read())
+    assert "unsloth/Muse-Glimmer-30B-GGUF:UD-Q4_K_XL" in map(short_names.shortest_name, catalog.read())
 
 
 def test_a_family_must_have_one_complete_model(download):
@@ -105,7 +105,7 @@ def test_every_other_meaning_wins(download, home, layers):
     (home / "smollm3").symlink_to("unplugged")
     for name in ("qwen3.5:4b", "gemma4", "smollm2", "smollm3", "embedded"):
         assert canonical_name(name) == name
-    assert QWEN in map(short_names.name_to_type, catalog.read())
+    assert QWEN in map(short_names.shortest_name, catalog.read())
     with pytest.raises(UserError, match="belongs to Ollama"):
         dspark("rm", "qwen3.5:4b", "--yes")
 

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import pytest
 
 from dspark.hub.spellings import list_spellings
-from dspark_spark.http.admission import checked_model
+from dspark_spark.http.admission import check_model_name
 from dspark_spark.http.settings import EndpointSettings
 from dspark_spark.requests.errors import ApiError
 from tests.dspark.app.multi_model.stores import cache_files, gguf_header
@@ -57,7 +57,7 @@ def test_every_spelling_is_known_from_the_start(stores, monkeypatch, served_name
 
     def is_accepted(name):
         try:
-            return checked_model(SimpleNamespace(model_name=served_name), settings, name) == name
+            return check_model_name(SimpleNamespace(model_name=served_name), settings, name) == name
         except ApiError:
             return False
 

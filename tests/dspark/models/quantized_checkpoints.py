@@ -7,7 +7,7 @@ import shutil
 import torch
 from safetensors.torch import load_file, save_file
 
-from dspark.random_models.tiny_pair import write_target_with_head
+from dspark.random_models.tiny_pair import write_target_with_mtp_head
 
 FP4_VALUES = torch.tensor([0, 0.5, 1, 1.5, 2, 3, 4, 6, -0.0, -0.5, -1, -1.5, -2, -3, -4, -6])
 FP8_MAX = 448
@@ -33,7 +33,7 @@ _WEIGHT_ARGUMENTS = {
 
 def write_moe_qwen(directory, **changes):
     """Write a Qwen3.5 MoE in bf16 whose MTP head is often right, with widths that NVFP4's blocks divide."""
-    return write_target_with_head(directory, experts=True, **{"moe_intermediate_size": 64} | changes)
+    return write_target_with_mtp_head(directory, experts=True, **{"moe_intermediate_size": 64} | changes)
 
 
 def quantize(original, directory, formats=AS_NVIDIAS_QWEN, library=MODELOPT):

@@ -270,7 +270,7 @@ def test_nvfp4_with_half_a_block_is_refused(tmp_path):
 
 def test_a_matrixs_scales_may_lie_in_another_shard(mixed, tmp_path):
     directory = shutil.copytree(mixed, tmp_path / "sharded")
-    tensors = safetensors_file.raw(mixed / "model.safetensors")
+    tensors = safetensors_file.map_raw_tensors(mixed / "model.safetensors")
     scales = {name: tensor for name, tensor in tensors.items() if "scale" in name}
     change_tensors(directory, dict.fromkeys(scales))
     safetensors_file.write(directory / "scales.safetensors", scales)
@@ -359,6 +359,6 @@ def test_doctor_takes_neither_zero_points_nor_a_switched_off_layer_for_damage(or
     zeros[FP8.replace("q_proj", "k_proj.k_bias")] = torch.zeros(2, 1, 32)
     file = change_tensors(directory, zeros) / "model.safetensors"
     assert np.isfinite(logits(open_target(str(directory)))).all()
-    assert model_doctor._problem(file) is None
+    assert model_doctor._find_damage(file) is None
     change_tensors(directory, {f"{NVFP4}.weight_scale": torch.zeros_like})
-    assert model_doctor._problem(file) == f"{NVFP4}.weight_scale is all zeros"
+    assert model_doctor._find_damage(file) == f"{NVFP4}.weight_scale is all zeros"

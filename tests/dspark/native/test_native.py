@@ -293,8 +293,8 @@ def test_what_a_prefix_keeps_by_going_on_is_what_python_says(seed: int) -> None:
         words = [int(low) | int(high) << 64 for low, high in found.tolist()]
         with native.using(NUMPY):
             judge = VerificationBranch(branch.weight, branch.tickets, branch.row, STANDARD)
-            assert words == [*judge._shares, judge._going_on]
-        assert branch._going_on == judge._going_on
+            assert words == [*judge._shares, judge._continuation_mass]
+        assert branch._continuation_mass == judge._continuation_mass
 
 
 @pytest.mark.parametrize("seed", range(8))

@@ -49,9 +49,9 @@ class PackedColumn:
 
     def __init__(self, tensor, instructions, int8):
         panels = Panels({"w": tensor}, instructions)
-        matrix = panels.matrix("w", narrow=int8)
+        matrix = panels.matrix("w", int8_activations=int8)
         self.instructions = instructions
-        self.columns = step_library.PANEL_COLUMNS[panels.code]
+        self.columns = step_library.PANEL_COLUMNS[panels.instruction_set_id]
         self.panel = io.BytesIO(ctypes.string_at(matrix.panels, self.columns * matrix.column_bytes))
 
     def read_columns(self, size, count):

@@ -33,7 +33,7 @@ def packed(config, **options):
 
 def rows_of(model, cache, *segments, **options):
     result = model.forward(cache, segments, **options)
-    return [(row.tobytes(), best) for row, best in zip(result.logits, result.best, strict=True)]
+    return [(row.tobytes(), best) for row, best in zip(result.logits, result.argmax_ids, strict=True)]
 
 
 def as_prompt(model, start, end):

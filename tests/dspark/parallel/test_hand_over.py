@@ -188,10 +188,10 @@ def test_the_time_limit_keeps_the_newest_chat(household, name, recomputed):
             return arrays
 
         time_s = (288 + 256 + 16) * target.position_bytes + target.saved_state_bytes
-        take_out = functools.partial(hand_over.take_out, clock=lambda: sum(collected_bytes))
+        export_prefixes = functools.partial(hand_over.export_prefixes, clock=lambda: sum(collected_bytes))
         with (
             patch.object(PipelineTarget, "collect", collect_at_one_byte_per_second),
-            patch.object(hand_over, "take_out", take_out),
+            patch.object(hand_over, "export_prefixes", export_prefixes),
         ):
             home.move(WHOLE, HandOverLimits(time_s=time_s))
         assert sum(collected_bytes) <= time_s

@@ -49,7 +49,7 @@ def finish(runner):
 
 def during_the_next_pass(runner, action):
     """Call `action` once, while the host computes its first micro-batch."""
-    host_stage = runner.core.model._last
+    host_stage = runner.core.model._host_stage
 
     def act_and_forward(*arguments, **options):
         del host_stage.forward

@@ -52,7 +52,7 @@ def chat(target, with_image=True, tap_offset=0):
         taps = [*(layer + tap_offset for layer in range(-1, description.layers)), FINAL_NORM]
         result = target.forward(cache, segments, tap_layers=taps, logit_rows=logit_rows)
         assert np.isfinite(result.logits).any(axis=1).all()
-        results.append((result.logits.tobytes(), result.taps.tobytes(), list(result.best)))
+        results.append((result.logits.tobytes(), result.taps.tobytes(), list(result.argmax_ids)))
 
     embeddings = np.random.default_rng(0).standard_normal((30, description.hidden_size), np.float32)
     images = [ImageSpan(20, 6, 5, embeddings)] if with_image else []

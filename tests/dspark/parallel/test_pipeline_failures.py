@@ -120,7 +120,7 @@ def test_a_pipeline_that_was_lost_in_a_pass_does_not_keep_the_weights(source, mo
         start_followers(others, source)
         pipeline = Pipeline(host, 3)
         target = pipeline.load(open_engine(source), POSITIONS, divide_evenly(LAYERS, 3))
-        weights = weakref.ref(target._last)
+        weights = weakref.ref(target._host_stage)
         before_second_stage(monkeypatch, fail)
         with suppress(GroupBrokenError):
             read_prompt(target)

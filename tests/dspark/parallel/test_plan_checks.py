@@ -11,7 +11,9 @@ from dspark_spark.ranks.plan_checks import PlanChecker, PlanError
 
 pytestmark = pytest.mark.system
 
-SHARE = ModelDescription(1, 50, 1, True, max_context=4096, even_passes=True, position_bytes=1000, cache_grows=True)
+SHARE = ModelDescription(
+    1, 50, 1, True, max_context=4096, has_constant_pass_time=True, position_bytes=1000, cache_grows=True
+)
 
 
 def admit(*sent):

@@ -16,7 +16,7 @@ import pytest
 from dspark.app.diagnostics import pool_table
 from dspark.app.serving.local_worker import free_port
 from dspark.bench.processes import RestartableProcess, process_tree
-from dspark.random_models.tiny_pair import write_drafter, write_target, write_target_with_head
+from dspark.random_models.tiny_pair import write_drafter, write_target, write_target_with_mtp_head
 from tests.conftest import TinyPair
 from tests.dspark.parallel.threads import needs_native
 
@@ -212,7 +212,7 @@ def test_a_lost_peer_ends_its_leader_and_costs_the_verifier_no_token(start, pair
 
 @pytest.mark.slow
 def test_a_recurrent_target_with_its_mtp_head_keeps_its_prefixes_across_a_restart(start, tmp_path):
-    target = write_target_with_head(tmp_path / "hybrid")
+    target = write_target_with_mtp_head(tmp_path / "hybrid")
     words = ["--target", target, "--max-context", 512, "--port", 0, "--tp", 2, "--rank-exchange", "compact", *PATIENT]
     words += ["--speculative-config", '{"method":"mtp"}', "--fixed-depth", "--prefix-cache-dir", tmp_path / "kv"]
     body = {"prompt": [n % 200 for n in range(300)], "temperature": 0, "ignore_eos": True, "max_tokens": 16}

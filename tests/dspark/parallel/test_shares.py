@@ -92,7 +92,7 @@ def test_every_query_head_is_on_one_rank_beside_its_keys():
 def test_shares_follow_the_weights_and_leave_no_rank_empty():
     def sizes(weights):
         shares = [RankShare.of(NINE, SimpleNamespace(rank=rank, size=2), weights=weights) for rank in range(2)]
-        return [(len(share.heads), len(share.mlp), len(share.predicted)) for share in shares]
+        return [(len(share.heads), len(share.mlp), len(share.lm_head_rows)) for share in shares]
 
     assert sizes((3, 2)) == [(6, 96, 181), (3, 64, 120)]
     assert sizes((1, 1000)) == [(3, 32, 1), (6, 128, 300)]

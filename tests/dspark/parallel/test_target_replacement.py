@@ -175,6 +175,6 @@ def test_a_hand_over_that_fails_in_an_unforeseen_way_still_changes_the_target(se
 
     wanted = server.answer()
     monkeypatch.setattr(hand_over, "can_hand_over", lambda _target: True)
-    monkeypatch.setattr(hand_over, "take_out", fail)
+    monkeypatch.setattr(hand_over, "export_prefixes", fail)
     server.engine.replace_target(server.load, hand_over.HandOverLimits()).result(WAIT_S)
     assert server.answer() == wanted

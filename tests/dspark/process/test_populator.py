@@ -27,20 +27,20 @@ def count_resident_bytes(addresses):
 
 
 def test_pages_are_populated_up_to_an_address_and_keep_their_bytes():
-    memory = system.anonymous_memory(5 * huge_pages.SIZE, huge=True)
-    offset = -system.address_of(memory) % huge_pages.SIZE
+    memory = system.anonymous_memory(5 * huge_pages.PAGE_BYTES, huge=True)
+    offset = -system.address_of(memory) % huge_pages.PAGE_BYTES
     start = system.address_of(memory) + offset
-    addresses = range(start, start + 4 * huge_pages.SIZE)
+    addresses = range(start, start + 4 * huge_pages.PAGE_BYTES)
     memory[offset] = 7
 
     populator = huge_pages.Populator(memory, addresses, thread_count=0)
-    populator.populate_until(start + 2 * huge_pages.SIZE + 1)
-    assert count_resident_bytes(addresses) == 3 * huge_pages.SIZE
+    populator.populate_until(start + 2 * huge_pages.PAGE_BYTES + 1)
+    assert count_resident_bytes(addresses) == 3 * huge_pages.PAGE_BYTES
     assert memory[offset] == 7
 
     populator.stop()
     populator.populate_until(addresses.stop)
-    assert count_resident_bytes(addresses) == 3 * huge_pages.SIZE
+    assert count_resident_bytes(addresses) == 3 * huge_pages.PAGE_BYTES
 
 
 def test_panels_have_the_same_bytes_and_give_back_what_they_have_not_used(monkeypatch):
@@ -53,7 +53,7 @@ def test_panels_have_the_same_bytes_and_give_back_what_they_have_not_used(monkey
         panels.forget_file()
         packed_bytes[threads] = ctypes.string_at(panels.base, panels.size)
         resident_bytes = count_resident_bytes(range(panels.base, panels.base + 2 * panels.size))
-        assert panels.size <= resident_bytes < panels.size + huge_pages.SIZE
+        assert panels.size <= resident_bytes < panels.size + huge_pages.PAGE_BYTES
     assert packed_bytes["1"] == packed_bytes["2"]
 
 
@@ -88,4 +88,4 @@ def test_a_second_copy_of_tied_embeddings_takes_no_memory(monkeypatch):
     stored = dict(source_of(config).stored())
     PackedTarget(config, stored | {"lm_head.weight": stored["model.embed_tokens.weight"]}, threads=1)
     ((resident_bytes, used_bytes),) = resident_and_used_bytes
-    assert resident_bytes < used_bytes + huge_pages.SIZE
+    assert resident_bytes < used_bytes + huge_pages.PAGE_BYTES

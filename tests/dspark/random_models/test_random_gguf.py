@@ -24,29 +24,29 @@ from dspark.targets.source import open_target
 
 pytestmark = pytest.mark.system
 
-REAL = random_gguf.named("Qwen3-30B-A3B", None)
+REAL = random_gguf.published_sizes_of("Qwen3-30B-A3B", None)
 _SIZES = {"block_count": 2, "embedding_length": 256, "expert_feed_forward_length": 256, "expert_count": 16}
 SMALL = replace(REAL, vocab=50_000, metadata={**REAL.metadata, **_SIZES, "attention.head_count": 4})
 
 
 def test_the_model_has_the_published_number_of_weights_and_mix_of_formats():
     assert sum(map(math.prod, REAL.shapes().values())) == pytest.approx(30.5e9, rel=0.002)
-    kinds = random_gguf.formats(REAL, "Q4_K_M")
+    kinds = random_gguf.choose_tensor_formats(REAL, "Q4_K_M")
     finer = [layer for layer in range(48) if kinds[f"blk.{layer}.ffn_down_exps.weight"] == Format.Q6_K]
     assert finer == [*range(6), *range(8, 42, 3), *range(42, 48)]
     assert (kinds["token_embd.weight"], kinds["output.weight"]) == (Format.Q4_K, Format.Q6_K)
-    assert set(random_gguf.formats(REAL, "Q8_0").values()) == {Format.F32, Format.Q8_0}
+    assert set(random_gguf.choose_tensor_formats(REAL, "Q8_0").values()) == {Format.F32, Format.Q8_0}
 
 
 def test_qwen_3_5_has_the_published_number_of_weights_and_its_head():
-    model = random_gguf.named("Qwen3.5-4B", None)
+    model = random_gguf.published_sizes_of("Qwen3.5-4B", None)
     target = {name: shape for name, shape in model.shapes().items() if not name.startswith("blk.32.")}
     assert sum(map(math.prod, target.values())) == pytest.approx(4.206e9, rel=0.001)
-    kinds = random_gguf.formats(model, "Q4_K_M")
+    kinds = random_gguf.choose_tensor_formats(model, "Q4_K_M")
     names = "token_embd", "blk.0.attn_qkv", "blk.4.attn_qkv", "blk.0.ssm_conv1d", "blk.32.nextn.eh_proj"
     assert [kinds[f"{name}.weight"].name for name in names] == ["Q6_K", "Q6_K", "Q4_K", "F32", "Q4_K"]
     with pytest.raises(UserError, match="needs 4"):
-        random_gguf.named("qwen3.5-4b", 3)
+        random_gguf.published_sizes_of("qwen3.5-4b", 3)
 
 
 @pytest.mark.parametrize(
@@ -64,12 +64,14 @@ def test_qwen_3_5_has_the_published_number_of_weights_and_its_head():
     ],
 )
 def test_the_others_have_their_published_numbers_of_weights(name, billions):
-    assert round(sum(map(math.prod, random_gguf.named(name, None).shapes().values())) / 1e9, 1) == billions
+    assert round(sum(map(math.prod, random_gguf.published_sizes_of(name, None).shapes().values())) / 1e9, 1) == billions
 
 
 @pytest.mark.expensive
 def test_a_hollow_file_has_its_size_and_takes_no_room(tmp_path):
-    random_gguf.write(file := tmp_path / "a.gguf", random_gguf.named("gemma-4-31b", 6), "Q4_K_M", print, hollow=True)
+    random_gguf.write(
+        file := tmp_path / "a.gguf", random_gguf.published_sizes_of("gemma-4-31b", 6), "Q4_K_M", print, hollow=True
+    )
     assert file.stat().st_blocks * 512 < file.stat().st_size / 100
     source = open_target(str(file))
     check_target(source.config, dict(source.stored()))
@@ -77,7 +79,7 @@ def test_a_hollow_file_has_its_size_and_takes_no_room(tmp_path):
 
 
 def test_a_random_qwen_3_5_gives_logits_of_a_sound_size(tmp_path):
-    model = random_gguf.named("qwen3.5-4b", 4)
+    model = random_gguf.published_sizes_of("qwen3.5-4b", 4)
     sizes = {"embedding_length": 256, "feed_forward_length": 256, "attention.head_count": 4, "ssm.group_count": 1}
     sizes |= {"ssm.time_step_rank": 2, "ssm.inner_size": 256}
     random_gguf.write(
@@ -144,11 +146,11 @@ def test_what_cannot_be_written_is_refused(tmp_path, monkeypatch):
         random_gguf.write(tmp_path / "a.gguf", REAL, "Q4_K_M", print)
     for name, layers, message in (("llama", None, "name one of qwen3-30b-a3b"), ("qwen3-30b-a3b", 49, "has 48")):
         with pytest.raises(UserError, match=message):
-            random_gguf.named(name, layers)
+            random_gguf.published_sizes_of(name, layers)
 
 
 def test_qwen4_has_a_table_that_can_shrink_and_a_head(tmp_path):
-    model = random_gguf.named("qwen4-35b-a3b", 5, ngram_rows=90)
+    model = random_gguf.published_sizes_of("qwen4-35b-a3b", 5, ngram_rows=90)
     assert model.metadata["ple.head_vocab_sizes"][:3] == [97, 101, 103]
     assert model.metadata["attention.compress_ratios"] == [0, 0, 0, 4, 0, 4]
     small = replace(model, vocab=1000, metadata=model.metadata | {"expert_count": 8})
@@ -161,4 +163,4 @@ def test_qwen4_has_a_table_that_can_shrink_and_a_head(tmp_path):
     assert mtp_tensors.in_gguf(source.file)
     for name, rows, message in (("qwen3.5-4b", 9, "no n-gram table"), ("qwen4-35b-a3b", 10**8, "that many or fewer")):
         with pytest.raises(UserError, match=message):
-            random_gguf.named(name, None, rows)
+            random_gguf.published_sizes_of(name, None, rows)

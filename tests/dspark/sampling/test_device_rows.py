@@ -31,7 +31,7 @@ def test_counts_and_draws_are_those_of_the_cpu(kind, length, width):
     with FakeCuda() as gpu:
         given = [torch.tensor(array, device="cuda") for array in (logits, temperatures, entries, words)]
         gpu.reset()
-        places, counts = device_rows.rows(*given[:3], width)
+        places, counts = device_rows.top_k_rows(*given[:3], width)
         drawn = device_rows.draw(places, counts, given[3])
         assert gpu.counts.blocking == 0
         places, counts, drawn = (tensor.cpu().numpy() for tensor in (places, counts, drawn))
@@ -62,8 +62,8 @@ def test_exponentials_have_the_same_bits():
 @pytest.mark.parametrize("bad", [[0, np.nan, 1], [0, -np.nan, 1], [np.inf, 0, 1], [-np.inf] * 3])
 def test_logits_without_a_row_are_known_and_give_places_that_exist(bad):
     logits = torch.tensor([bad, [0, -np.inf, 1]], dtype=torch.float32)
-    assert device_rows.define_rows(logits).tolist() == [False, True]
-    places, counts = device_rows.rows(logits, torch.ones(2, dtype=torch.float64), torch.tensor([3, 3]), 3)
+    assert device_rows.are_valid_rows(logits).tolist() == [False, True]
+    places, counts = device_rows.top_k_rows(logits, torch.ones(2, dtype=torch.float64), torch.tensor([3, 3]), 3)
     assert set(device_rows.draw(places, counts, torch.tensor([MASS - 1, 0])).tolist()) <= {0, 1, 2}
     assert counts[1].sum() == MASS
 

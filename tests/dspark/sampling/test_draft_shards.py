@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from dspark.sampling.draft_shards import merge_best
+from dspark.sampling.draft_shards import merge_top_k
 from dspark.sampling.dyadic import RowError, sparse_row
 from dspark.sampling.target_shards import VocabularyShards
 from tests.lab.local_group import LocalGroup
@@ -20,7 +20,7 @@ ROWS = {
 def merged(logits, count, also=-1, bounds=(0, 5, 1500, 3001)):
     def work(group):
         out = np.zeros_like(logits)
-        merge_best(
+        merge_top_k(
             group, VocabularyShards(bounds), logits[bounds[group.rank] : bounds[group.rank + 1]], count, also, out
         )
         return out

@@ -28,19 +28,19 @@ def test_too_many_rules_are_refused_with_the_remedy(monkeypatch):
         grammar_trial.GuidanceVocabulary([*(bytes([n]) for n in range(256)), b"\xffe"], 256)
     )
     with pytest.raises(ValueError, match=r"more than 65,000 rules and words.*make it smaller"):
-        trial.translated("lark", source, [TOOL])
+        trial.translate_grammar("lark", source, [TOOL])
 
 
 def test_a_frozen_compiler_costs_one_request(monkeypatch):
     trial = grammar_trial.GrammarTrial(
         grammar_trial.GuidanceVocabulary([*(bytes([n]) for n in range(256)), b"\xffe"], 256)
     )
-    expected = trial.translated("regex", "a+", [])
+    expected = trial.translate_grammar("regex", "a+", [])
     os.kill(trial._connection.pid, signal.SIGSTOP)
     os.waitpid(trial._connection.pid, os.WUNTRACED)  # until all its threads have stopped, one of them may still answer
     with monkeypatch.context() as patch:
         patch.setattr(grammar_trial, "CPU_SECONDS", 0.01)
         patch.setattr(grammar_trial.progress, "read_deadline_s", lambda: 0.1)
         with pytest.raises(RuntimeError, match="the process that compiles grammars"):
-            trial.translated("regex", "a+", [])
-    assert trial.translated("regex", "a+", []) == expected
+            trial.translate_grammar("regex", "a+", [])
+    assert trial.translate_grammar("regex", "a+", []) == expected

@@ -17,7 +17,7 @@ from dspark.sampling.dyadic import softmax64
 from dspark.sampling.processors import target_row
 from dspark.sampling.tickets import TOTAL
 from dspark_spark.engine.api import GenerateRequest
-from dspark_spark.engine.sequence import first_edits, sampling_policy
+from dspark_spark.engine.sequence import make_initial_edits, sampling_policy
 from dspark_spark.requests.defaults import SamplingDefaults
 from dspark_spark.requests.generation_fields import GenerationFields
 from dspark_spark.requests.sampling_parameters import sampling_params
@@ -75,7 +75,7 @@ def test_the_penalties_are_the_same_at_every_position(vocabulary):
         words = dice.sample(["1", "12", "x", " the", "\n", "<|im_end|>", "7" * 25], 3)
         tokens = tokenizer.encode("".join(dice.choices(words, k=60)))[:80]
         prompt_length = dice.randrange(1, 30)
-        state = first_edits(GenerateRequest("", tuple(tokens[:prompt_length]), params), (), vocabulary.size)
+        state = make_initial_edits(GenerateRequest("", tuple(tokens[:prompt_length]), params), (), vocabulary.size)
         for count, token in enumerate(tokens):
             if count >= prompt_length:
                 assert np.allclose(state.edit(logits), apply_samplers(samplers, logits), atol=1e-5), (seed, count)

@@ -17,7 +17,7 @@ from dspark.models.config import ModelConfigError
 from dspark.models.description import ModelDescription
 from dspark.models.engines.engine import ModelEngine, ModelEngineOptions
 from dspark.models.engines.register import ENGINES
-from dspark.random_models.gguf_writer import announce, new_gguf, stored_bytes
+from dspark.random_models.gguf_writer import declare_tensor, new_gguf, stored_bytes
 from dspark.random_models.tiny_pair import write_packable_target
 from dspark.targets.outline import open_outline
 from dspark.targets.source import locate, open_target
@@ -108,7 +108,7 @@ class MambaEngine(ModelEngine):
         if source.file.container.required("general.architecture") != "mamba":
             raise ModelConfigError("it is no Mamba")
 
-    description = ModelDescription(8, 8, 1, False, max_context=8, even_passes=True, position_bytes=1)
+    description = ModelDescription(8, 8, 1, False, max_context=8, has_constant_pass_time=True, position_bytes=1)
     check_options = weight_bytes = _load = staticmethod(lambda *_: 0)
 
 
@@ -134,7 +134,7 @@ def publish_large(hub, tmp_path):
     vocabulary = vocabulary_with([f"<|{n}|>" for n in range(31)], "gpt-2", 256, 257)
     with new_gguf(tmp_path / "large.gguf", "llama", sizes, vocabulary) as writer:
         for name, shape in shapes.items():
-            announce(writer, f"{name}.weight", kind, shape)
+            declare_tensor(writer, f"{name}.weight", kind, shape)
     total = sum(stored_bytes(kind, shape) for shape in shapes.values())
     hub.files = {"m-Q4_K_M.gguf": (tmp_path / "large.gguf").read_bytes(), "m-Q2_K.gguf": b"", "m-Q8_0.gguf": b""}
     hub.sizes = {"m-Q4_K_M.gguf": total + (1 << 20), "m-Q2_K.gguf": 10**10, "m-Q8_0.gguf": 2 * total}
@@ -192,7 +192,7 @@ def test_no_step_of_a_command_downloads_before_the_verdict(hub, tmp_path, no_wei
 def test_preflight_brings_no_whole_gguf_to_a_workers_host(hub, tmp_path, no_weights, memory):
     publish_large(hub, tmp_path)
     memory(15 * GIB)
-    assert inspection._target("org/Tiny:Q4_K_M", "worker", 1, False).keys() == {"digest"}
+    assert inspection._inspect_target("org/Tiny:Q4_K_M", "worker", 1, False).keys() == {"digest"}
 
 
 @pytest.mark.parametrize(("ranks", "is_refused"), [(1, True), (2, False)])
@@ -201,4 +201,4 @@ def test_preflight_refuses_only_a_rank_that_its_host_cannot_hold(hub, tmp_path, 
     memory(15 * GIB)
     demands = {"kind": "spark", "ranks": ranks, "options": asdict(ModelEngineOptions(ranks=ranks))}
     with pytest.raises(ModelConfigError, match="not downloaded") if is_refused else pytest.raises(DownloadBegins):
-        inspection._target("org/Tiny:Q4_K_M", "spark", ranks, False, demands)
+        inspection._inspect_target("org/Tiny:Q4_K_M", "spark", ranks, False, demands)

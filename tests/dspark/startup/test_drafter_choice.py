@@ -194,7 +194,7 @@ def test_a_refusal_is_remembered_until(tiny_pair, gated, monkeypatch, change):
     if change == "a login":
         monkeypatch.setenv("HF_TOKEN", "made up")
     elif change == "a day":
-        monkeypatch.setattr("dspark.hub.hub.REMEMBERED_S", 0)
+        monkeypatch.setattr("dspark.hub.hub.FAILURE_CACHE_S", 0)
     worker_origin = WorkerOrigin.USER if change == "a worker" else WorkerOrigin.NONE
     config, _ = drafter_choice.choose(parse("{}"), str(tiny_pair.target), print, worker_origin=worker_origin)
     assert config.model == "maker/Small"
@@ -246,7 +246,7 @@ def test_a_sibling_is_of_the_same_family_and_pays(tmp_path, in_gguf, in_director
     of_gguf = SourceOutline(open_target(str(tmp_path / "m.gguf")), TargetSizes(*sizes, True))
     (tmp_path / "model.safetensors").touch()  # without weights, the folder would stand for its GGUF
     for outline in (of_gguf, open_outline(str(tmp_path))):
-        assert [model.name.partition("/")[2] for model in siblings.small_models(outline)] == names.split()
+        assert [model.name.partition("/")[2] for model in siblings.list_draft_models(outline)] == names.split()
 
 
 def test_no_two_siblings_have_one_target():

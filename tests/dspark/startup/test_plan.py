@@ -147,7 +147,9 @@ def test_one_line_gives_the_plan():
     ],
 )
 def test_the_cache_gets_8_bits_before_the_context_is_below_32k(tmp_path, monkeypatch, capsys, tokens, options, wanted):
-    random_gguf.write(file := tmp_path / "a.gguf", random_gguf.named("qwen3-30b-a3b", 1), "Q4_K_M", print, hollow=True)
+    random_gguf.write(
+        file := tmp_path / "a.gguf", random_gguf.published_sizes_of("qwen3-30b-a3b", 1), "Q4_K_M", print, hollow=True
+    )
     machine = ModelOptions(**{"target": str(file), "dtype": "packed"} | options)
     pair = standalone.open_pair(machine, '{"method": "ngram"}')
     own = pair.engine.footprint()
@@ -218,7 +220,7 @@ def test_a_drafter_with_a_window_is_bounded_by_its_rotations():
 
 def test_a_gpu_that_is_not_used_is_mentioned(tmp_path, monkeypatch, capsys):
     def said(device):
-        unused_gpu.mention(ModelOptions(device=device))
+        unused_gpu.print_remark(ModelOptions(device=device))
         return capsys.readouterr().out
 
     monkeypatch.setenv("PATH", str(tmp_path))

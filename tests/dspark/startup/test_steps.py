@@ -41,7 +41,7 @@ def hello(pair):
 
 @pytest.fixture
 def sibling(monkeypatch):
-    monkeypatch.setattr(drafter_choice, "small_models", lambda _: [SiblingDraftModel("org/Small", 1, ())])
+    monkeypatch.setattr(drafter_choice, "list_draft_models", lambda _: [SiblingDraftModel("org/Small", 1, ())])
 
 
 @pytest.mark.parametrize("drafter", ["sibling", "head"])

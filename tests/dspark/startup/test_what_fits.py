@@ -60,7 +60,7 @@ def hollow(tmp_path_factory):
     @cache
     def write(name):
         path = tmp_path_factory.mktemp("hollow") / "model.gguf"
-        shapes = random_gguf.named(name.lower().replace(" ", "-"), None)
+        shapes = random_gguf.published_sizes_of(name.lower().replace(" ", "-"), None)
         random_gguf.write(path, shapes, "Q4_K_M", lambda line: None, hollow=True)
         return path
 

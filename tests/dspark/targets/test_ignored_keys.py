@@ -44,20 +44,23 @@ def folder_with(path, config):
 
 @pytest.mark.parametrize("more", [{}, LOUD])
 def test_a_generation_config(tmp_path, capsys, more):
-    assert endpoints.sampling_defaults(folder_with(tmp_path, QUIET | more), "auto", "{}").presence_penalty == 1.5
+    assert (
+        endpoints.read_and_print_sampling_defaults(folder_with(tmp_path, QUIET | more), "auto", "{}").presence_penalty
+        == 1.5
+    )
     assert named(capsys) == set(more)
 
 
 def test_another_folder_cannot_change_what_belongs_to_the_model(tmp_path, capsys):
     other = folder_with(tmp_path / "other", QUIET | {"suppress_tokens": [10]})
-    endpoints.sampling_defaults(folder_with(tmp_path, QUIET), other, "{}")
+    endpoints.read_and_print_sampling_defaults(folder_with(tmp_path, QUIET), other, "{}")
     assert named(capsys) == {"suppress_tokens"}
 
 
 @pytest.mark.parametrize(("override", "temperature"), [("{}", 0), ('{"temperature": 0.5}', 0.5)])
 def test_a_model_that_is_not_to_be_sampled_is_greedy(tmp_path, override, temperature):
     folder = folder_with(tmp_path, {"do_sample": False, "temperature": 0.7})
-    assert endpoints.sampling_defaults(folder, "auto", override).temperature == temperature
+    assert endpoints.read_and_print_sampling_defaults(folder, "auto", override).temperature == temperature
 
 
 def gguf_with(path, keys):
@@ -75,7 +78,7 @@ def test_a_gguf(tmp_path, capsys):
     loud |= {"tokenizer.chat_template.tool_use": "x", "tokenizer.ggml.fim_pre_token_id": 0}
     path = gguf_with(tmp_path / "m.gguf", quiet | loud)
     outline = model_setup.describe(ModelOptions(path, dtype="fp32")).outline
-    endpoints.sampling_defaults(path, "auto", "{}", endpoints.ignored_by_tokenizer(outline))
+    endpoints.read_and_print_sampling_defaults(path, "auto", "{}", endpoints.ignored_by_tokenizer(outline))
     assert named(capsys) == set(loud)
 
 

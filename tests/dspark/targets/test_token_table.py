@@ -28,7 +28,7 @@ def test_a_table_encodes_as_its_byte_level_tokenizer_does(kind):
     from_table = TranslationVocabulary(TokenTable.from_tokenizer(expected.tokenizer), len(expected.pieces))
     text = f"{TEXT} </think>\n<tool_call>".encode()
     for start in range(len(text)):
-        assert from_table.spell(text[start : start + 16]) == expected.spell(text[start : start + 16])
+        assert from_table.encode_bytes(text[start : start + 16]) == expected.encode_bytes(text[start : start + 16])
 
 
 def test_a_table_does_not_encode_for_sentencepiece():

@@ -45,7 +45,7 @@ def assert_rows_of(s: ShardSequence, network, *, taps_error: float, rtol: float)
     fresh = network.forward(network.new_cache(1, s.positions), fed, tap_layers=SETTINGS.tap_layers)
     ours, theirs = (taps.float().unflatten(1, (-1, 32)) for taps in (s.taps(), fresh.taps))
     assert ((ours - theirs).abs() <= taps_error * theirs.abs().amax(-1, keepdim=True)).all()
-    law, (ids, probabilities) = torch.softmax(fresh.logits[s.answer_start - 1 :], -1), s.best()
+    law, (ids, probabilities) = torch.softmax(fresh.logits[s.answer_start - 1 :], -1), s.top_tokens()
     torch.testing.assert_close(probabilities.float(), law.gather(1, ids.long()), rtol=rtol, atol=1e-6)
     torch.testing.assert_close(probabilities.float(), law.topk(BEST).values, rtol=rtol, atol=1e-6)
 
@@ -69,7 +69,7 @@ def test_sequences_have_the_shape_of_a_conversation(written: Written, sequences:
     assert len(sequences) >= 40
     for s in sequences:
         tokens = s.tokens.tolist()
-        assert (len(s.taps()), len(s.best().ids)) == (len(tokens) - 1, len(tokens) - s.answer_start)
+        assert (len(s.taps()), len(s.top_tokens().ids)) == (len(tokens) - 1, len(tokens) - s.answer_start)
         assert tokens[s.answer_start - len(turn) : s.answer_start] == turn
         assert s.answer_start <= SETTINGS.max_prompt
         answer = tokens[s.answer_start :]

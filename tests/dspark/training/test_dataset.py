@@ -55,8 +55,10 @@ def test_a_shard_of_the_first_release_gives_its_taps_and_the_targets_likeliest_t
     s, shard = corpus.training[-1], load_file(released / "run" / "corpus" / "shard-00000.safetensors")
     assert torch.equal(s.taps(), shard["taps"][-s.positions :].float())
     law = torch.softmax(shard["hidden"][s.answer_start - len(s.tokens) :].float() @ head.T, -1)
-    torch.testing.assert_close(s.best().probabilities.float(), law.gather(1, s.best().ids.long()), rtol=0.02, atol=1e-6)
-    assert torch.equal(s.best().ids[:, 0].long(), law.argmax(-1))
+    torch.testing.assert_close(
+        s.top_tokens().probabilities.float(), law.gather(1, s.top_tokens().ids.long()), rtol=0.02, atol=1e-6
+    )
+    assert torch.equal(s.top_tokens().ids[:, 0].long(), law.argmax(-1))
 
 
 def test_taps_of_some_of_the_stored_layers(corpus: Corpus, written: Written) -> None:
@@ -97,7 +99,7 @@ def test_labels_and_teacher_rows(corpus: Corpus) -> None:
                 assert bool(batch.valid[i, a, j]) == (usable and anchor + j < s.positions)
                 if batch.valid[i, a, j]:
                     assert batch.block_tokens[i, a, j + 1] == s.tokens[anchor + j + 1]
-                    ids, probabilities = (part[anchor + j + 1 - s.answer_start] for part in s.best())
+                    ids, probabilities = (part[anchor + j + 1 - s.answer_start] for part in s.top_tokens())
                     assert batch.teacher_ids[i, a, j].tolist() == ids.tolist()
                     assert batch.teacher_probabilities[i, a, j].tolist() == probabilities.tolist()
                     checked += 1

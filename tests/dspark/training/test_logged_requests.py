@@ -178,7 +178,7 @@ def test_answers_and_the_teacher_keep_to_the_requests_format(source, tmp_path):
     for answer in write_corpus(source, tmp_path, records, 100):
         assert json.loads(answer_text(source, answer))["city"] in ("Oslo", "Rome")
         assert answer.tokens[-1] in source.tokenizer().eos_ids
-        assert answer.best().probabilities[-2, 0] > 0.3  # few tokens can close an object
+        assert answer.top_tokens().probabilities[-2, 0] > 0.3  # few tokens can close an object
     assert read_progress(tmp_path / "corpus").cut == 0
 
 
@@ -268,9 +268,9 @@ def test_long_prompts_keep_the_taps_of_the_window_and_train_on_what_is_served(so
             batch = make_batch([answer], 200, 3, generator)
             dropped = int(batch.dropped[0])
             anchors = (batch.anchors[0][batch.valid[0, :, 0]] + dropped).tolist()
-            assert {window.start(anchor) for anchor in anchors} == {dropped}
+            assert {window.count_dropped(anchor) for anchor in anchors} == {dropped}
             assert batch.block_tokens[0, : len(anchors), 0].tolist() == answer.tokens[anchors].tolist()
-            served = torch.cat([fresh[: window.opening], fresh[window.first(anchors[-1]) : anchors[-1]]])
+            served = torch.cat([fresh[: window.opening], fresh[window.first_kept_position(anchors[-1]) : anchors[-1]]])
             assert ((batch.taps[0] - served).abs().amax(1) <= 0.01 * served.abs().amax(1)).all()
             anchors_seen.update(anchors)
         assert len(anchors_seen) > 130

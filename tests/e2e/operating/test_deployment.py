@@ -105,7 +105,7 @@ def test_a_taken_health_port_names_the_option(deployment):
     taken = httpx.URL(deployment.worker_url).port
     with (
         pytest.raises(UserError, match=f"--http-port {taken}"),
-        health.served(health.WorkerHealth(1), "127.0.0.1", taken),
+        health.serve_health(health.WorkerHealth(1), "127.0.0.1", taken),
     ):
         pass
 

@@ -12,7 +12,7 @@ from dspark.random_models.tiny_pair import byte_tokenizer
 from dspark_spark.engine.api import Delta, TokenLogprob
 from dspark_spark.http import EndpointSettings, build_app
 from dspark_spark.monitoring.metrics import ServerMetrics
-from dspark_spark.requests.tokenizer import spelled
+from dspark_spark.requests.tokenizer import decode_with_special
 
 TEMPLATE = (
     "{% for m in messages %}({{ m.role }}){{ m.content }}<|end|>{% endfor %}"
@@ -43,7 +43,7 @@ class LabelEngine:
 
     @property
     def prompts(self):
-        return [spelled(self.tokenizer, request.prompt_ids).decode() for request in self.requests]
+        return [decode_with_special(self.tokenizer, request.prompt_ids).decode() for request in self.requests]
 
     def is_alive(self):
         return True

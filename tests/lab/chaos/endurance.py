@@ -35,7 +35,7 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from itertools import pairwise, takewhile
 from typing import Any
 
-from dspark.soak.acceptance import DraftTotals, acceptance, fading, thirds
+from dspark.soak.acceptance import DraftTotals, acceptance, find_acceptance_drop, thirds
 from tests.lab.chaos.prefix_folder import CAPACITY_BYTES
 from tests.lab.chaos.process_names import ENDPOINT, IMAGE_DECODER, IMAGE_ENCODER, JOINED_MACHINE, JOINED_WORKER
 from tests.lab.chaos.programs import JOINED_ENDURANCE
@@ -80,7 +80,7 @@ def check_endurance(timeline: Timeline) -> dict[str, Any]:
             *_unchecked(timeline, processes),
             *_growing(processes),
             *_overflowing(timeline.moments),
-            *fading(totals, LONGER),
+            *find_acceptance_drop(totals, LONGER),
             *_without_workers(warm),
         ],
     }

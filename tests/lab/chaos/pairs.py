@@ -56,10 +56,16 @@ class Pair:
 
 def tiny_pair(directory: Path, method: str = DSPARK, *, translated: bool = False, recurrent: bool = False) -> Pair:
     """Random weights, the same in every run."""
-    from dspark.random_models.tiny_pair import write_drafter, write_packable_target, write_sibling, write_stranger
+    from dspark.random_models.tiny_pair import (
+        write_drafter,
+        write_noisy_copy,
+        write_noisy_copy_with_other_tokenizer,
+        write_packable_target,
+    )
 
     target = (_write_hybrid if recurrent else write_packable_target)(directory / "target")
-    write = write_stranger if translated else write_sibling if method == DRAFT_MODEL else write_drafter
+    write_same_tokenizer = write_noisy_copy if method == DRAFT_MODEL else write_drafter
+    write = write_noisy_copy_with_other_tokenizer if translated else write_same_tokenizer
     seeds = () if method == PROMPT_LOOKUP else (1, 2)
     drafters = tuple(write(directory / f"drafter-{seed}", target, seed=seed) for seed in seeds)
     return Pair(str(target), drafters, max_tokens=128, context=320, draft_deadline_ms=300, method=method)
@@ -86,12 +92,12 @@ def llama_pair(directory: Path, method: str = DRAFT_MODEL) -> Pair:
     """Random weights with a sliding window. In fp32 throughout, so that no batch changes a text. Raises UserError."""
     from dspark.models.engines import register
     from dspark.models.engines.engine import LLAMA, ModelEngineOptions
-    from dspark.random_models.tiny_gguf import UNROUNDED, write_gguf
+    from dspark.random_models.tiny_gguf import BATCH_INVARIANT_OPTIONS, write_gguf
 
     register.candidates(ModelEngineOptions(LLAMA))
     noises = (0.0,) if method == PROMPT_LOOKUP else (0.0, 0.04, 0.05)
     target, *drafters = (write_gguf(directory / f"noise-{noise}.gguf", "olmo2", noise=noise) for noise in noises)
-    return Pair(target, tuple(map(Path, drafters)), 128, 320, 300, method, options=UNROUNDED)
+    return Pair(target, tuple(map(Path, drafters)), 128, 320, 300, method, options=BATCH_INVARIANT_OPTIONS)
 
 
 def _write_hybrid(directory: Path) -> Path:

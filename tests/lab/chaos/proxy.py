@@ -1,6 +1,6 @@
 """The proxy process: a relay for socket faults, behind it a man in the middle for frame faults, then the worker.
 
-    verifier -- TCP --> Relay -- TCP --> Middle -- StatsProbe --> worker
+    verifier -- TCP --> Relay -- TCP --> FaultProxy -- StatsProbe --> worker
 
 Reads commands from standard input and answers each on standard output, one JSON object a line; ends at the end of its
 input. Commands: ``rule`` (switch a rule on: `action` and the fields of `capture.faults.Rule`), ``clear`` (all rules
@@ -23,7 +23,7 @@ from collections import Counter
 from typing import Any
 
 from dspark.bench.relay import RelayThread
-from dspark_proto.capture import Direction, Fault, Middle, Rule
+from dspark_proto.capture import Direction, Fault, FaultProxy, Rule
 from dspark_proto.capture.faults import FaultAction
 from dspark_proto.transports import ClientTransport, open_client, open_server
 from tests.lab.chaos.probe import StatsProbe
@@ -45,7 +45,7 @@ class Proxy:
         self._passed_before = self._undeliverable_before = 0
         self._probes: list[StatsProbe] = []
         self._middle = self._new_middle()
-        self._replaced: list[tuple[Middle, float]] = []
+        self._replaced: list[tuple[FaultProxy, float]] = []
         self._sockets = RelayThread(_port(self._middle))
 
     @property
@@ -53,10 +53,10 @@ class Proxy:
         """Where verifiers connect to."""
         return f"tcp://127.0.0.1:{self._sockets.port}"
 
-    def _new_middle(self) -> Middle:
+    def _new_middle(self) -> FaultProxy:
         self._probes = []
         rules = list(self._rules.values())
-        return Middle(open_server("tcp://127.0.0.1:0"), self._connect, rules, self._seed, log=self._count)
+        return FaultProxy(open_server("tcp://127.0.0.1:0"), self._connect, rules, self._seed, log=self._count)
 
     def _connect(self) -> ClientTransport:
         probe = StatsProbe(open_client(self._worker))
@@ -134,7 +134,7 @@ class Proxy:
         self._sockets.close()
 
 
-def _port(middle: Middle) -> int:
+def _port(middle: FaultProxy) -> int:
     return int(middle.endpoint.rpartition(":")[2])
 
 

@@ -35,7 +35,7 @@ from typing import Any, cast
 from dspark.errors import UserError
 from dspark.process.files.output_folders import refuse_to_overwrite
 from dspark.process.output import plots
-from dspark.soak.memory import SHORTEST_S, WARM_UP_S
+from dspark.soak.memory import MIN_MEASURED_S, WARM_UP_S
 from dspark.system import termination_signals
 from tests.lab.chaos import report as reports
 from tests.lab.chaos.catalogue import LETTERS, Case, Lane, fixed_cases, image_cases, predicting
@@ -222,7 +222,7 @@ class _Run:
         references = record(self._client(), self._cases)
         for key, reference in references.items():
             self._history.write("reference", case=key, ids=reference.ids, prompt_tokens=reference.prompt_tokens)
-        if self._options.seconds >= WARM_UP_S + SHORTEST_S:  # in a shorter run memory is not judged
+        if self._options.seconds >= WARM_UP_S + MIN_MEASURED_S:  # in a shorter run memory is not judged
             fill_caches(self._client(), references, min(self._options.concurrency, MAX_SLOTS))
         chats = [case for case in self._cases if case.chat and case.image is None and self._program.copies]
         load = Load(

@@ -88,11 +88,11 @@ def write_muse_glimmer(folder):
 
 
 def write_recurrent(folder):
-    return tiny_pair.write_target_with_head(folder / "target", max_position_embeddings=MAX_POSITIONS)
+    return tiny_pair.write_target_with_mtp_head(folder / "target", max_position_embeddings=MAX_POSITIONS)
 
 
 def write_recurrent_gguf(folder):
-    with patch.object(tiny_pair, "write_target_with_head", return_value=write_recurrent(folder)):
+    with patch.object(tiny_pair, "write_target_with_mtp_head", return_value=write_recurrent(folder)):
         return write_qwen(folder)
 
 
@@ -130,15 +130,17 @@ MODELS = {
     "dense-dspark-two_ranks": Model(write_dense, tiny_pair.write_drafter, ranks=2),
     "window-dspark": with_sliding_window(tiny_pair.write_drafter),
     "window-dspark-two_ranks": with_sliding_window(tiny_pair.write_drafter, ranks=2),
-    "window-draft_model": with_sliding_window(tiny_pair.write_sibling),
+    "window-draft_model": with_sliding_window(tiny_pair.write_noisy_copy),
     "window-lookup": with_sliding_window(uses_prompt_lookup=True),
     "bidirectional-dspark": Model(write_bidirectional, tiny_pair.write_drafter, contexts=(1100,)),
-    "bidirectional-translated": Model(write_bidirectional, tiny_pair.write_stranger, contexts=(1100,)),
+    "bidirectional-translated": Model(
+        write_bidirectional, tiny_pair.write_noisy_copy_with_other_tokenizer, contexts=(1100,)
+    ),
     "muse-dspark": Model(write_muse_glimmer, tiny_pair.write_drafter, contexts=(1100,)),
     "muse-dspark-two_ranks": Model(write_muse_glimmer, tiny_pair.write_drafter, contexts=(1100,), ranks=2),
     "recurrent-mtp": Model(write_recurrent),
     "recurrent-mtp-two_ranks": Model(write_recurrent, ranks=2),
-    "recurrent-draft_model": Model(write_recurrent, tiny_pair.write_sibling),
+    "recurrent-draft_model": Model(write_recurrent, tiny_pair.write_noisy_copy),
     "qwen4-mtp": Model(write_qwen4),
     "qwen4-mtp-two_ranks": Model(write_qwen4, ranks=2),
     "qwen4-lookup": Model(write_qwen4, uses_prompt_lookup=True),

@@ -144,7 +144,7 @@ class LinkTrial(JoinTrial):
                 self._held[side, message.stream] += len(message.payload)
                 is_first_of_its_side = message.stream in (1, 2)
                 if is_first_of_its_side:  # it echoes, while later streams close or fill their windows
-                    session.passed_on(message.stream, len(message.payload))
+                    session.record_consumed(message.stream, len(message.payload))
                     session.tell(m.Credit(stream=message.stream, size=0))
                     session.send(message.stream, b"round")
                 elif len(message.payload) < m.DATA_BYTES_MAX:

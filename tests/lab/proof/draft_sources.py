@@ -134,7 +134,7 @@ class _Worker:
     ) -> None:
         self._model = _TableModel(experts)
         contexts = ModelContexts(self._model, 1, 32, tree_capacity=96 if trees else 0)
-        self.drafter = ModelDrafter(contexts, _WIDTH, _WIDTH, stop_below, even_passes=not experts)
+        self.drafter = ModelDrafter(contexts, _WIDTH, _WIDTH, stop_below, has_constant_pass_time=not experts)
         self.sampler = ChainSampler(self.drafter, _WIDTH)
         self.drafter.open(0, None)
         self._script = script
@@ -147,7 +147,7 @@ class _Worker:
 
     def begin_round(self, prefix: Prefix, round_: int) -> ProposalBuilder:
         *context, anchor = 0, *prefix
-        chain = DraftChain(0, self._depth, DraftPolicy(1.0, _WIDTH, Lane.RATIO), [anchor], remember=True)
+        chain = DraftChain(0, self._depth, DraftPolicy(1.0, _WIDTH, Lane.RATIO), [anchor], works_ahead=True)
         return ProposalBuilder(chain, len(context), cast(Keys, _ScriptedKeys(self._script, round_)))
 
     def timed(self, reply: Reply, draft: ProposalBuilder) -> tuple[WorkerProposal, Fraction]:
@@ -268,7 +268,7 @@ def late_if_the_chain_is_long(sampler: ChainSampler, draft: ProposalBuilder) -> 
 
 def late_if_the_experts_are_slow(sampler: ChainSampler, draft: ProposalBuilder) -> WorkerProposal:
     """The number of passes is fixed before the first draw, but not their time."""
-    sampler.drafter.even_passes = True
+    sampler.drafter.has_constant_pass_time = True
     return served_reply(sampler, draft)
 
 

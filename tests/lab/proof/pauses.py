@@ -46,7 +46,7 @@ class PlannerOnAClock(DepthPlanner):
     def record_timing(self, timing: StepTiming) -> None:
         if timing.draft_s is not None:
             self._rounds += 1
-            if self._load.timed_rounds > 0 and not self._load.account.is_warm:
+            if self._load.timed_rounds > 0 and not self._load.account.is_past_first_round:
                 self.trials += 1
             draft_s = DRAFT_S * timing.depth
             if self._rounds % PERIOD_ROUNDS >= PERIOD_ROUNDS - STALLS_PER_PERIOD:

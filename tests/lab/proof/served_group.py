@@ -19,8 +19,8 @@ from dspark.startup.speculative import RejectionMethod
 from dspark.startup.worker_origin import WorkerOrigin
 from dspark_spark.build import LoadedVerifier
 from dspark_spark.engine import acceptance
-from dspark_spark.engine.batch import width
-from dspark_spark.engine.split_logits import Round
+from dspark_spark.engine.batch import count_decode_rows
+from dspark_spark.engine.split_logits import RequestRows
 from dspark_spark.ranks.judging import GroupLogits
 from tests.lab.proof.served_pair import Served
 from tests.lab.proof.trials import Evidence
@@ -79,11 +79,11 @@ class ServedGroup:
         verify = GroupLogits.verify
 
         def compare(
-            logits: GroupLogits, rounds: Sequence[Round], method: RejectionMethod
+            logits: GroupLogits, rounds: Sequence[RequestRows], method: RejectionMethod
         ) -> dict[int, RoundVerdict | None]:
             verdicts = verify(logits, rounds, method)
             for sequence, proposal, row in rounds:
-                whole = np.asarray(logits[row : row + width(proposal)])
+                whole = np.asarray(logits[row : row + count_decode_rows(proposal)])
                 if proposal is None:
                     expected = (0, acceptance.sample(sequence, whole))
                 else:

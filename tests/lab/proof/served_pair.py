@@ -72,16 +72,17 @@ def tiny_pair() -> Iterator[Pair]:
 
 def with_draft_model(pair: Pair) -> Pair:
     """The same target, for which a sibling drafts."""
-    from dspark.random_models.tiny_pair import write_sibling
+    from dspark.random_models.tiny_pair import write_noisy_copy
 
-    return Pair(pair.target, write_sibling(pair.target.with_name("sibling"), pair.target), "draft_model")
+    return Pair(pair.target, write_noisy_copy(pair.target.with_name("sibling"), pair.target), "draft_model")
 
 
 def with_other_tokens(pair: Pair) -> Pair:
     """The same target, for which a model with another tokenizer drafts."""
-    from dspark.random_models.tiny_pair import write_stranger
+    from dspark.random_models.tiny_pair import write_noisy_copy_with_other_tokenizer
 
-    return Pair(pair.target, write_stranger(pair.target.with_name("stranger"), pair.target), "draft_model")
+    drafter = write_noisy_copy_with_other_tokenizer(pair.target.with_name("stranger"), pair.target)
+    return Pair(pair.target, drafter, "draft_model")
 
 
 def with_dflash2(pair: Pair) -> Pair:
@@ -93,9 +94,9 @@ def with_dflash2(pair: Pair) -> Pair:
 
 def with_mtp_head(pair: Pair) -> Pair:
     """Another target beside this one, with a recurrent state, for which its own head drafts."""
-    from dspark.random_models.tiny_pair import write_target_with_head
+    from dspark.random_models.tiny_pair import write_target_with_mtp_head
 
-    target = write_target_with_head(pair.target.with_name("hybrid"))
+    target = write_target_with_mtp_head(pair.target.with_name("hybrid"))
     return Pair(target, Path(f"mtp:{target}"), "mtp")
 
 

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 from dspark.sampling.dense import validate_dense_reply
 from dspark.sampling.dyadic import validate_reply
-from dspark_vllm.confidences import handed_over
+from dspark_vllm.confidences import confidences_for_vllm
 from dspark_workers.idle_work import begin_guesses
 from tests.lab.proof import block_steps, draft_sources, edited_toys, lanes, shard_steps, toys
 from tests.lab.proof.admission_rules import FRESH, Depth, Depths, Memory, early_stop, shared_budget
@@ -40,7 +40,7 @@ class Subject:
     """The rule for how many drafts of one request are verified."""
     shared: Depths = shared_budget
     """The same rule for two requests that share a budget of tokens."""
-    handed: Handed = handed_over
+    handed: Handed = confidences_for_vllm
     """The confidences that the plugin gives to vLLM's adaptive verification."""
     memory: Memory = FRESH
     """Whether a later round reuses the random numbers of discarded drafts, and whether its depth depends on them."""

@@ -15,7 +15,7 @@ from math import prod
 
 from dspark.sampling.stopping_rules import Number, StepCurve, StepLoad, best_budget, survivals
 from dspark_proto import CONFIDENCE_MAX
-from dspark_vllm.confidences import handed_over
+from dspark_vllm.confidences import confidences_for_vllm
 from tests.lab import oracle
 from tests.lab.oracle import Prefix, SequenceDistribution
 from tests.lab.proof.admission_rules import FIRST, SECOND, Confidence, verdicts_of
@@ -102,8 +102,8 @@ def _after(toy: Toy, text: Prefix, drafts: Prefix, depth: int | None) -> list[tu
 
 def one_place_early(units: Sequence[int], seeded: bool) -> Sequence[float]:
     """A draft gets the confidence that was computed from it, as if the first were the anchor's."""
-    return handed_over([*units[1:], units[-1]], seeded)
+    return confidences_for_vllm([*units[1:], units[-1]], seeded)
 
 
 def whatever_the_seed(units: Sequence[int], _seeded: bool) -> Sequence[float]:
-    return handed_over(units, seeded=False)
+    return confidences_for_vllm(units, seeded=False)

@@ -271,7 +271,7 @@ class Host(Process):
             if lease is None or contexts is None or self._options.source is not Source.TAPS:
                 continue
             # After a mismatch, the link would silently send the context again, so the output would not reveal it.
-            if contexts.client.given(lease) != sequence.computed:
+            if contexts.client.supplied_taps_end(lease) != sequence.computed:
                 self._ledger.violate("wrong_context", f"session {lease.session}: taps and cache end apart")
         self._run_stage(engine, StepStage.ASK)
         rounds = [round_ for round_ in (*engine.current_step.due, *engine.rounds.in_flight) if round_.asked]

@@ -313,17 +313,17 @@ def _endless_pause() -> list[Change]:
 
 
 def _hasty_choice() -> list[Change]:
-    vacate = DraftPool._vacate_seats
+    vacate = DraftPool._unassign_leases
 
     def at_once(self: DraftPool, now: int) -> None:
-        for seat in self._seats.values():
-            if seat.worker is not None and self._reason_to_go(seat, seat.worker, now) == "chosen":
+        for seat in self._assignments.values():
+            if seat.worker is not None and self._find_move_cause(seat, seat.worker, now) == "chosen":
                 seat.worker.link.release(seat.lease)
                 seat.worker = None
                 seat.cause = "chosen"
         vacate(self, now)
 
-    return [(DraftPool, "_vacate_seats", at_once)]
+    return [(DraftPool, "_unassign_leases", at_once)]
 
 
 # Sources without taps
@@ -348,7 +348,7 @@ def _unsure_copy() -> list[Change]:
     def halves(token: int) -> ProposalRow:
         return ProposalRow(np.array(sorted((token, token ^ 1)), np.int32), np.array([MASS // 2] * 2))
 
-    return [(choice, "CertainRows", lambda tokens: list(map(halves, tokens)))]
+    return [(choice, "OneHotRows", lambda tokens: list(map(halves, tokens)))]
 
 
 def _foreign_prediction() -> list[Change]:
@@ -428,7 +428,7 @@ def _unnoticed_loss() -> list[Change]:
 def _unheld_taps() -> list[Change]:
     def count_only(self: TapStore, block: int) -> None:
         self._holders[block] += 1
-        if block in self._idle:
+        if block in self._evictable:
             self._evict()
 
     return [(TapStore, "hold", count_only)]

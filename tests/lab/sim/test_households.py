@@ -53,7 +53,7 @@ def take_a_refusal_for_a_failure(decisions, now_s, key, reason):
 
 
 def blame_all_guests(decisions, now_s, key, reason):
-    decisions._lose(now_s, decisions.layout, None, "the group has ended")
+    decisions._drop_lost_group(now_s, decisions.layout, None, "the group has ended")
 
 
 def forget_a_refusal(planner, machine, layout, reason):
@@ -69,7 +69,7 @@ PLANTS = {
         "short context",
     ),
     "a refused part is not made smaller": (LayoutPolicy, "on_refused", take_a_refusal_for_a_failure, None),
-    "a refusal is forgotten": (LayoutPlanner, "after_refusal", forget_a_refusal, None),
+    "a refusal is forgotten": (LayoutPlanner, "lower_disk_estimate", forget_a_refusal, None),
     "a loss is blamed on all": (LayoutPolicy, "on_lost", blame_all_guests, "dropped"),
     "a guest on standby is never woken": (backoffs.GuestBackoffs, "wake_standby", lambda self: None, None),
     "a full disk is blamed on memory": (LayoutPlanner, "find_disk_faults", lambda *_: {}, "wrong reason"),

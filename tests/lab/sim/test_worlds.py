@@ -119,7 +119,7 @@ def test_a_worker_with_another_tokenizer_reads_the_committed_text_under_faults(m
     assert result.exercised["tokens_accepted"] > 0
     spell = WordTranslator.spell
     monkeypatch.setattr(WordTranslator, "spell", lambda self, word: spell(self, word)[::-1])
-    monkeypatch.setattr(view, "LONG_WORD", 4)
+    monkeypatch.setattr(view, "LONG_WORD_BYTES", 4)
     assert World(SEED, 4, 300, options=options).run().violations[0].kind == "wrong_context"
 
 

@@ -109,7 +109,7 @@ class ToyStage:
         has_tap = bool(select_taps(self.whole.layers, self._layers, tap_layers))
         taps = result.taps if has_tap else result.taps[:, :0]
         output = self._make_rows(segments, self._layers.stop)
-        return PassResult(result.logits, taps, output, output, best=result.logits.argmax(axis=1).tolist())
+        return PassResult(result.logits, taps, output, output, argmax_ids=result.logits.argmax(axis=1).tolist())
 
     def _check_input(self, segments: Sequence[Segment], residual: np.ndarray) -> None:
         due = self._make_rows(segments, self._layers.start)

@@ -95,7 +95,7 @@ class ToyTarget:
             compute(group.rank)
             group.all_gather(np.zeros(1))  # as the layers of a real model do
 
-        part._predicted = slice(share.predicted.start, share.predicted.stop)
+        part._predicted = slice(share.lm_head_rows.start, share.lm_head_rows.stop)
         part._meet = meet
         return part
 

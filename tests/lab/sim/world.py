@@ -34,7 +34,7 @@ from dspark_proto import (
 from dspark_proto.limits import SILENT_HEARTBEATS
 from dspark_spark.drafting.choice import rules, waits
 from dspark_spark.drafting.choice.drafter_choice import DrafterChoice
-from dspark_spark.drafting.draft_pool import SEED_S, DraftPool
+from dspark_spark.drafting.draft_pool import CONTEXT_TIMEOUT_S, DraftPool
 from dspark_spark.drafting.leases import LOSS_PAUSE_MAX_S
 from dspark_spark.drafting.link.handshake import QUARANTINE_MAX_S, RETRY_MAX_S
 from dspark_spark.drafting.pool_members import BACKOFF_MAX_S, PoolMember
@@ -369,7 +369,7 @@ class World:
         options = self.options
         discards = sum((spark.discards for spark in self.sparks), Counter[str]())
         silence = (SILENT_HEARTBEATS + 1) * options.heartbeat_ms
-        pauses = [RETRY_MAX_S, LOSS_PAUSE_MAX_S, BACKOFF_MAX_S, SEED_S]
+        pauses = [RETRY_MAX_S, LOSS_PAUSE_MAX_S, BACKOFF_MAX_S, CONTEXT_TIMEOUT_S]
         pauses += [QUARANTINE_MAX_S] if discards["audit_failed"] or discards["invalid_row"] else []
         return max(1000 * max(pauses), silence, options.deadline_ms, options.rank_deadline_ms)
 

@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 import torch
 
-from dspark.models.engines.on_torch.batched_attention import BatchedAttention, blocks_of
+from dspark.models.engines.on_torch.batched_attention import BatchedAttention, group_into_batches
 from dspark.models.engines.on_torch.decoder import TargetModel
 from dspark.models.engines.on_torch.target import TorchTarget
 from dspark.models.families import from_hf
@@ -76,7 +76,7 @@ def test_no_mask_is_one_that_the_kernel_would_copy_in_every_layer(gpu, requests)
 
 def test_short_contexts_are_not_padded_to_a_very_long_one():
     segments = [Segment(slot, 100_000 if slot == 15 else 50 + 250 * slot, [1] * 6) for slot in range(16)]
-    assert [block.among for block in blocks_of(segments)] == [range(15), range(15, 16)]
+    assert [block.slots for block in group_into_batches(segments)] == [range(15), range(15, 16)]
 
 
 @pytest.mark.parametrize(("copied", "saved"), [(False, False), (True, False), (True, True)])

@@ -62,9 +62,9 @@ def test_wrong_attention_fails_its_check_and_the_greedy_text(gpu, tiny_pair, mon
 def test_a_product_that_is_slightly_off_fails_the_rounds(gpu, tiny_pair, monkeypatch):
     honest = DrafterNetwork.markov_bias
 
-    def steer(network, base, hidden, previous, state):
+    def condition_on_previous(network, base, hidden, previous, state):
         return base + honest(network, previous) * (1.01 if base.is_cuda else 1), None
 
-    monkeypatch.setattr(DrafterNetwork, "steer", steer)
+    monkeypatch.setattr(DrafterNetwork, "condition_on_previous", condition_on_previous)
     with pytest.raises(device_check.MismatchError, match="the CPU's"):
         device_check.rounds(tiny_pair.target, tiny_pair.drafter, "cuda")

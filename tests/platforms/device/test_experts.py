@@ -154,6 +154,6 @@ def test_a_draft_model_with_experts_drafts_in_graphs(gpu, published_gpt_oss):
         rounds = DraftedRounds(kind.load(folder, outline, loading), kind.read(str(folder), outline.config), loading)
         rounds.open(0, 9)
         chains.append(rounds.draft([(0, 4, GREEDY)])[0].chain.tokens)
-    assert rounds.sampler.eager_because is None
+    assert rounds.sampler.eager_reason is None
     assert len(chains[0]) > 4
     assert chains[0] == chains[1]

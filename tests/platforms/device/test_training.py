@@ -118,7 +118,7 @@ def test_writing_stays_within_its_estimate_and_leaves_the_gpu_to_the_training(gp
     job = RemainingTrainingWork(
         config, drafter_config(config, target_layer_ids=(0, 1)), tokens=100, blocks=0, rows=8, length=200 + 192
     )
-    assert job.gpu_writing_memory(surely=True) <= gpu.peak <= job.gpu_writing_memory()
+    assert job.gpu_writing_memory(lower_bound=True) <= gpu.peak <= job.gpu_writing_memory()
 
 
 def test_a_gpu_that_is_too_small_is_named_with_a_remedy(target, tmp_path, capsys):
@@ -169,7 +169,7 @@ def test_the_announced_memory_is_the_peak_or_up_to_two_fifths_more(gpu, tmp_path
     for _ in range(2):
         gpu.reset()
         trainer._step()
-    assert job.gpu_memory(surely=True) <= gpu.peak <= job.gpu_memory() <= 1.4 * gpu.peak
+    assert job.gpu_memory(lower_bound=True) <= gpu.peak <= job.gpu_memory() <= 1.4 * gpu.peak
     assert gpu.counts.blocking <= 20
 
 

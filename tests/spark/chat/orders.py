@@ -7,7 +7,7 @@ from dspark_spark.chat.conversation import chat_conversation
 from dspark_spark.http.anthropic.request import CountRequest
 from dspark_spark.http.responses.request import ResponseRequest
 from dspark_spark.requests.schema import ChatRequest
-from dspark_spark.requests.tokenizer import spelled
+from dspark_spark.requests.tokenizer import decode_with_special
 
 ROLES = {"s": "system", "u": "user", "a": "assistant", "c": "assistant", "w": "assistant", "r": "tool"}
 """c is a call, w a call with words, and r a result."""
@@ -66,7 +66,7 @@ def as_message(letters, tools):
 
 def prompt(model, letters, api=as_chat, tools=True):
     tokenizer, adapter = model
-    return spelled(tokenizer, api(letters, tools).prompt(tokenizer, adapter, 10**5)).decode()
+    return decode_with_special(tokenizer, api(letters, tools).prompt(tokenizer, adapter, 10**5)).decode()
 
 
 def texts(text):

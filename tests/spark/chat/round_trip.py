@@ -16,7 +16,7 @@ from dspark.sampling.guidance import GrammarCompiler
 from dspark_spark.chat.format_detection import detect_chat_format
 from dspark_spark.chat.messages import plain_call
 from dspark_spark.http import EndpointSettings
-from dspark_spark.requests.tokenizer import spelled
+from dspark_spark.requests.tokenizer import decode_with_special
 from tests.dspark.models.conversations import tokenizer_with_control_tokens
 from tests.spark.chat import families
 from tests.spark.chat.scripted import Model, from_chat
@@ -164,7 +164,7 @@ def _after_question(tokenizer, *said, reasons=True):
     variables |= reasoning_on(tokenizer.template_source) if reasons else {}
     with suppress(ValueError):
         ids = tokenizer.encode_chat([*ASKED, *said], **variables)
-        return spelled(tokenizer, ids).decode().rpartition(QUESTION)[2]
+        return decode_with_special(tokenizer, ids).decode().rpartition(QUESTION)[2]
     return None
 
 

@@ -3,7 +3,7 @@
 import json
 
 from dspark_spark.engine.api import GrammarError, SubstitutedToken
-from dspark_spark.requests.tokenizer import spelled
+from dspark_spark.requests.tokenizer import decode_with_special
 from tests.spark.http.answers import USER
 
 SCHEMA = {
@@ -74,7 +74,7 @@ class Model:
 
     @property
     def prompt(self):
-        return spelled(self.tokenizer, self.engine.requests[-1].prompt_ids).decode()
+        return decode_with_special(self.tokenizer, self.engine.requests[-1].prompt_ids).decode()
 
 
 def from_chat(model, stream, **fields):

@@ -9,7 +9,7 @@ from dspark_spark.chat.reasoning import RequestReasoning
 from dspark_spark.chat.reasoning_budget import make_reasoning_budget
 from dspark_spark.chat.reasoning_detection import detect_reasoning_parser
 from dspark_spark.http import EndpointSettings
-from dspark_spark.requests.tokenizer import spelled
+from dspark_spark.requests.tokenizer import decode_with_special
 from tests.spark.chat import families
 from tests.spark.http.answers import CITY, IGNORED, USER, call
 from tests.spark.http.conftest import running_endpoint
@@ -117,7 +117,10 @@ def test_gemma_cannot_think_on_within_its_answer():
     marks = detect_reasoning_parser(tokenizer, None)
     state = make_reasoning_budget(RequestReasoning(marks, marks.initial_state((), None, False)), 2, False)
     chosen = tokenizer.encode(f"{opening}12..4{opening}..6")
-    assert spelled(tokenizer, committed(state, chosen)).decode() == f"{opening}12\n<channel|>4{opening}\n<channel|>6"
+    assert (
+        decode_with_special(tokenizer, committed(state, chosen)).decode()
+        == f"{opening}12\n<channel|>4{opening}\n<channel|>6"
+    )
 
 
 @pytest.fixture(scope="module")
@@ -166,7 +169,7 @@ def test_muse_chooses_any_next_recipient_but_itself(model_of, wanted, header):
     ids = model.tokenizer.encode
     chosen = ids(thought) + ids("3") * len(ids(families.MUSE_NEXT)) + ids(f" to={wanted}")
     tokens = committed(model.engine.requests[-1].params.token_forcer, chosen)
-    assert spelled(model.tokenizer, tokens).decode() == f"{thought}{families.MUSE_NEXT} to={header}"
+    assert decode_with_special(model.tokenizer, tokens).decode() == f"{thought}{families.MUSE_NEXT} to={header}"
     assert model.allows(tokens)
     model.ask(thinking_token_budget=2, tools=TOOLS, tool_choice="required")
     assert model.allows(f"{thought}{families.MUSE_NEXT} to={wanted}") == (wanted == "weat")

@@ -13,7 +13,7 @@ from dspark_spark.chat.derivation import derive, layout
 from dspark_spark.chat.derivation.description import NAMED_SYNTAXES
 from dspark_spark.chat.format_detection import detect_chat_format
 from dspark_spark.chat.tools import template_adapter
-from dspark_spark.requests.tokenizer import spelled
+from dspark_spark.requests.tokenizer import decode_with_special
 from tests.spark.chat.built_templates import JSON, NAME, template
 from tests.spark.chat.families import TEMPLATES, tokenizer_of, written
 from tests.spark.chat.round_trip import Judge
@@ -336,5 +336,5 @@ def test_a_text_that_ends_like_the_start_of_a_special_token_is_printed_as_it_is(
     tokenizer = tokenizer_of(f"{{% set a = messages[0].arguments %}}{{{{ {expression} }}}}")
     arguments = {"a[": ["x<", "</s>", "\\ud823 \U0001f600 \u00e9 <", "\uff5c"]}
     ids = tokenizer.encode_chat([{"role": "assistant", "content": "", "arguments": arguments}])
-    assert spelled(tokenizer, ids).decode() == write(arguments)
+    assert decode_with_special(tokenizer, ids).decode() == write(arguments)
     assert not tokenizer.special_texts.keys() & set(ids)

@@ -5,7 +5,7 @@ import pytest
 from dspark_spark.chat.conversation import chat_conversation
 from dspark_spark.chat.format_detection import detect_chat_format
 from dspark_spark.requests.schema import ChatRequest
-from dspark_spark.requests.tokenizer import spelled
+from dspark_spark.requests.tokenizer import decode_with_special
 from tests.spark.chat.families import tokenizer_of
 
 TURNS = "{% for message in messages %}({{ message.role }}){{ message.content }}{% endfor %}"
@@ -29,4 +29,4 @@ def test_every_field_of_a_document_is_in_the_prompt(template, documents, message
     adapter = detect_chat_format(tokenizer, None, "{}", -1).adapter
     fields = ChatRequest.model_validate({"messages": messages, "documents": documents})
     ids = chat_conversation(fields, fields.messages).prompt(tokenizer, adapter, 999)
-    assert spelled(tokenizer, ids).decode() == prompt
+    assert decode_with_special(tokenizer, ids).decode() == prompt

@@ -7,7 +7,7 @@ import pytest
 from dspark_spark.chat.conversation import chat_conversation
 from dspark_spark.chat.tools.template_adapter import probe_template
 from dspark_spark.requests.schema import ChatRequest
-from dspark_spark.requests.tokenizer import spelled
+from dspark_spark.requests.tokenizer import decode_with_special
 from tests.spark.chat import families
 
 TEMPLATE = """
@@ -49,7 +49,7 @@ def render(*messages, in_result="[IMG]", **fields):
         for number, part in reversed(list(enumerate(conversation.image_parts, 1)))
     }
     ids = conversation.with_images(images, ()).prompt(tokenizer, probe_template(tokenizer), 9999)
-    return spelled(tokenizer, ids).decode()
+    return decode_with_special(tokenizer, ids).decode()
 
 
 def test_the_template_numbers_the_images_and_trims_the_text_beside_them():

@@ -9,7 +9,7 @@ from dspark_spark.chat.conversation import chat_conversation
 from dspark_spark.chat.tools.template_adapter import probe_template
 from dspark_spark.requests.schema import ChatRequest
 from dspark_spark.requests.text_limit import TextLimit
-from dspark_spark.requests.tokenizer import spelled
+from dspark_spark.requests.tokenizer import decode_with_special
 from tests.spark.chat import families
 
 CUTTING = "{% for m in messages %}{{ m.content.split('</think>')[-1].split('<think>')[0].lstrip() }}{% endfor %}"
@@ -67,7 +67,7 @@ def encode(source, *answers):
 
 
 def show(*answers):
-    return spelled(serve(CUTTING)[0], encode(CUTTING, *answers)).decode()
+    return decode_with_special(serve(CUTTING)[0], encode(CUTTING, *answers)).decode()
 
 
 @pytest.mark.parametrize(
@@ -122,4 +122,4 @@ def test_an_answer_without_text_is_filled_only_for_a_template_that_refuses_it(fi
     question = {"role": "user", "content": "Q"}
     conversation = conversation_of(question, {"role": "assistant", **fields}, question)
     for source, expected in ((refusing, b"Q...Q"), (PLAIN, b"QQ")):
-        assert spelled(serve(source)[0], conversation.prompt(*serve(source), 10**5)) == expected
+        assert decode_with_special(serve(source)[0], conversation.prompt(*serve(source), 10**5)) == expected

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from dspark_spark.chat.conversation import chat_conversation
-from dspark_spark.chat.tools.template_adapter import probe_template, rendered
+from dspark_spark.chat.tools.template_adapter import probe_template, render_or_empty
 from dspark_spark.requests.errors import ApiError
 from dspark_spark.requests.schema import ChatRequest
 from tests.spark.chat import families
@@ -70,7 +70,7 @@ def unchecked_prompt(model, letters, api, tools):
     functions = conversation.selection.listed if conversation.selection else ()
     messages, variables = adapter.for_template(conversation.messages, functions)
     variables |= adapter.switches.variables(conversation.enable_reasoning, None, {})
-    return rendered(tokenizer, *messages, **variables)
+    return render_or_empty(tokenizer, *messages, **variables)
 
 
 def check_request(model, letters, api, tools):

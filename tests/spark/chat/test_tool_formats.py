@@ -18,7 +18,7 @@ from dspark_spark.engine.text import TextStream
 from dspark_spark.requests.errors import ApiError
 from dspark_spark.requests.schema import ChatRequest
 from dspark_spark.requests.structured import constraint_of
-from dspark_spark.requests.tokenizer import spelled
+from dspark_spark.requests.tokenizer import decode_with_special
 from tests.dspark.models.conversations import TEMPLATES, tokenizer_with_control_tokens
 
 # What stands before the calls, one call, what stands between two, and behind the last.
@@ -185,7 +185,7 @@ def test_a_template_that_only_lists_tools_or_takes_no_system_message():
 def test_the_final_message_is_continued(name):
     model, begun = Model(TEMPLATES[name]), {"role": "assistant", "content": "hello, "}
     ids = model.prompt(messages=[USER, begun], continue_final_message=True)
-    assert spelled(model.tokenizer, ids).endswith(b"hello, ")
+    assert decode_with_special(model.tokenizer, ids).endswith(b"hello, ")
 
 
 def test_template_variables():

@@ -5,7 +5,7 @@
 
 import pytest
 
-from dspark_spark.engine.sequence import after_replacement, first_edits
+from dspark_spark.engine.sequence import after_replacement, make_initial_edits
 from tests.spark.chat.families import MUSE_NEXT, NEXT
 from tests.spark.chat.scripted import APIS, SAY_NO, TOOLS, from_chat, from_messages
 from tests.spark.http.answers import USER
@@ -41,7 +41,7 @@ def generated(model, wanted, answer=""):
     """Return the last request's tokens, for a model that writes `wanted` until the server steps in, then `answer`."""
     request = model.engine.requests[-1]
     forcer = request.params.token_forcer
-    edits = first_edits(request, model.tokenizer.eos_ids, model.tokenizer.vocab_size)
+    edits = make_initial_edits(request, model.tokenizer.eos_ids, model.tokenizer.vocab_size)
     tokens = []
     choices = model.tokenizer.encode(wanted)
     while choices:

@@ -6,7 +6,7 @@ import pytest
 
 from dspark.drafters.blocks import dspark_checkpoint
 from dspark.drafters.kind import LoadSettings
-from dspark.random_models.tiny_pair import write_target_with_head
+from dspark.random_models.tiny_pair import write_target_with_mtp_head
 from dspark.targets.loading import load_for_serving
 from dspark.targets.source import open_target
 from tests.dspark.drafters.mtp.heads import parts_of
@@ -37,4 +37,4 @@ def translated(block, stranger_pair):
 
 @pytest.fixture(scope="module")
 def head(tmp_path_factory):
-    return parts_of(write_target_with_head(tmp_path_factory.mktemp("head"), max_position_embeddings=1024))
+    return parts_of(write_target_with_mtp_head(tmp_path_factory.mktemp("head"), max_position_embeddings=1024))

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from dspark.sampling.audit import AuditPlan
-from dspark.sampling.dyadic import MASS, CertainRows, RowError, greedy_row, pack_rows
+from dspark.sampling.dyadic import MASS, OneHotRows, RowError, greedy_row, pack_rows
 from dspark_spark.drafting.proposals import read_proposal
 
 VOCAB, TOKENS = 300, [7, 0, 299]
@@ -20,7 +20,7 @@ def reply(tokens=TOKENS, entries=(1, 1, 1), ids=None, q=(1, 1, 1)):
 def test_the_bytes_are_those_of_packed_rows():
     ids, q, entries = np.empty((3, 1), "<i4"), np.empty((3, 1), "<f4"), np.empty(3, np.int32)
     pack_rows([greedy_row(token) for token in TOKENS], 1, ids, q, entries)
-    assert CertainRows(TOKENS).on_wire() == (entries.tolist(), ids.tobytes(), q.tobytes())
+    assert OneHotRows(TOKENS).on_wire() == (entries.tolist(), ids.tobytes(), q.tobytes())
 
 
 def test_the_rows_of_a_sound_reply_can_be_cut_and_read():
@@ -47,5 +47,5 @@ def test_every_fault_is_named(change, code):
 @pytest.mark.parametrize("rate", [0.0, 0.3, 1.0])
 def test_they_count_as_audited_as_often_as_other_rows(rate):
     together, one_by_one = AuditPlan(rate, 5), AuditPlan(rate, 5)
-    counts = [together.wants_of(rows) for rows in range(9)]
+    counts = [together.count_audited(rows) for rows in range(9)]
     assert counts == [sum(one_by_one.wants_next() for _ in range(rows)) for rows in range(9)]

@@ -126,14 +126,16 @@ def test_every_request_keeps_its_own_taps_whatever_is_shared_and_evicted(parts, 
         if (lease := leases.get(slot)) is None:
             tokens = TEXT[: rng.randrange(100)] + [rng.randrange(2)] * rng.randrange(1, 60)
             leases[slot] = client.begin(slot, tokens, computed=rng.randrange(len(tokens)) // 8 * 8 * rng.randrange(2))
-        elif lease.known == len(lease.tokens):
+        elif lease.context_end == len(lease.tokens):
             client.end(leases.pop(slot))
         else:
-            client.context(lease, taps_of(lease.tokens)[lease.known :][: rng.randrange(1, 70)])
+            client.context(lease, taps_of(lease.tokens)[lease.context_end :][: rng.randrange(1, 70)])
         for lease in leases.values():
-            assert bytes(lease.raw_taps(lease.start)) == taps_of(lease.tokens)[lease.start : lease.known].tobytes()
+            assert (
+                bytes(lease.raw_taps(lease.start)) == taps_of(lease.tokens)[lease.start : lease.context_end].tobytes()
+            )
             assert lease.start_digest == prefix_digest(lease.tokens[: lease.start])
-            assert lease.digest == prefix_digest(lease.tokens[: lease.known])
+            assert lease.digest == prefix_digest(lease.tokens[: lease.context_end])
     for lease in leases.values():
         client.end(lease)
     assert client.contexts.store.held_bytes == 0

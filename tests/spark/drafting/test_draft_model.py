@@ -81,12 +81,12 @@ def test_sampled_rows_pass_the_audit(make, support):
 def second_rounds(parts, monkeypatch, text, lane, *, guesses=0, even=True):
     """Collect the drafts and pass segments of a second round for twenty seeds, after identical first rounds."""
     worker, rounds = parts.worker(), []
-    drafter, seen = worker._chains.drafter, passes(worker, monkeypatch)
-    drafter.even_passes, sampler = even, ChainSampler(drafter, len(drafter.draft_ids))
+    drafter, seen = worker._sampler.drafter, passes(worker, monkeypatch)
+    drafter.has_constant_pass_time, sampler = even, ChainSampler(drafter, len(drafter.draft_ids))
 
     def drafted(tokens, keys, ahead=None):
         draft = ProposalBuilder(
-            DraftChain(0, 6, DraftPolicy(0.8, 32, lane), tokens[-1:], remember=True), len(tokens) - 1, keys
+            DraftChain(0, 6, DraftPolicy(0.8, 32, lane), tokens[-1:], works_ahead=True), len(tokens) - 1, keys
         )
         seen.clear()
         if ahead:
@@ -145,7 +145,7 @@ def test_no_pass_that_would_tell_of_its_token_follows_a_draw(make, monkeypatch, 
 
 def test_every_token_reaches_the_worker_also_after_rounds_without_it(make, monkeypatch):
     rig, same = build_rig(make()), []
-    contexts = rig.wire.worker._chains.drafter._contexts
+    contexts = rig.wire.worker._sampler.drafter._contexts
 
     def compare(draft):
         ((sequence, _),) = rig.engine.core.scheduler.running.values()
@@ -283,7 +283,7 @@ def answer_with_ahead(parts, ahead, slices, monkeypatch, **params):
     rig = build_rig(parts, worker=worker)
     rig.wire.idle_slices = slices
     seen = passes(worker, monkeypatch)
-    sample = worker._chains.sample
+    sample = worker._sampler.sample
     rounds = []
 
     def sample_and_count(drafts):
@@ -291,7 +291,7 @@ def answer_with_ahead(parts, ahead, slices, monkeypatch, **params):
         sample(drafts)
         rounds.append((drafts[0].drawn, len(seen) - before))
 
-    monkeypatch.setattr(worker._chains, "sample", sample_and_count)
+    monkeypatch.setattr(worker._sampler, "sample", sample_and_count)
     answer = rig.answer(PROMPT, max_tokens=100, **params)
     assert set(rig.labelled("draft_audits_total")) <= {"passed"}
     assert rig.labelled("proposal_discards_total") == {}
@@ -340,10 +340,10 @@ def test_without_trees_a_sampled_round_has_its_usual_drafts_and_waits_less(make,
 def test_nothing_is_drawn_ahead_unless_the_sent_chain_is_in_the_cache(make, monkeypatch):
     """Guesses would otherwise share drawn tokens, and the sizes of their passes would depend on the draws."""
     worker = make().worker()
-    sampler = worker._chains
+    sampler = worker._sampler
     sampler.drafter.open(0, None)
     sampler.drafter.add_tokens(0, 0, PROMPT[:-1])
-    chain = DraftChain(0, 6, DraftPolicy(0.8, 32, Lane.RATIO), PROMPT[-1:], remember=True)
+    chain = DraftChain(0, 6, DraftPolicy(0.8, 32, Lane.RATIO), PROMPT[-1:], works_ahead=True)
     sent = ProposalBuilder(chain, len(PROMPT) - 1, Keys(0, 0, round=100))
     sampler.sample([sent])
     sampler.drafter._unready.add(0)
@@ -386,6 +386,6 @@ def test_whose_address_is_another_machines():
 def test_a_failure_between_steps_costs_no_step(make, monkeypatch):
     parts = make()
     rig = build_rig(parts, worker=parts.worker(ahead="on", step_deadline_ms=600_000))
-    monkeypatch.setattr(rig.wire.worker._chains.drafter, "catch_up", lambda: 1 / 0)
+    monkeypatch.setattr(rig.wire.worker._sampler.drafter, "catch_up", lambda: 1 / 0)
     assert rig.answer(PROMPT).last.stats.accepted > 5
     assert (rig.wire.worker.counters.failed_steps, rig.wire.worker.idle.pending) == (0, False)

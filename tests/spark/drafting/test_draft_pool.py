@@ -8,7 +8,7 @@ import pytest
 
 from dspark_proto import MessageType
 from dspark_spark.drafting import pool_members
-from dspark_spark.drafting.draft_pool import SEED_ROWS
+from dspark_spark.drafting.draft_pool import MAX_PLACED_TOKENS_PER_STEP
 from dspark_spark.drafting.leases import DraftRequest
 from tests.support.drafts import lie
 from tests.support.pool_helpers import TOKENS, check_text, drafted_after, kill, marks, prompts, silence, start
@@ -33,9 +33,9 @@ def test_requests_are_shared_out_and_stay_where_they_are(parts: Parts, undisturb
     assert rig.states() == ["up", "up"]
     readers = start(rig)
     assert rig.leases() == [2, 2]
-    homes = {slot: seat.worker for slot, seat in rig.pool._seats.items()}
+    homes = {slot: seat.worker for slot, seat in rig.pool._assignments.items()}
     rig.turns(4)
-    assert {slot: seat.worker for slot, seat in rig.pool._seats.items()} == homes
+    assert {slot: seat.worker for slot, seat in rig.pool._assignments.items()} == homes
     check_text(rig, readers, undisturbed)
     assert all(reader.last.stats.accepted > 0 for reader in readers)
     assert [wire.sent.count(MessageType.OPEN) for wire in rig.wires] == [2, 2]
@@ -268,7 +268,7 @@ def test_all_workers_lost_and_one_comes_back(parts: Parts, undisturbed: list[lis
 
 
 def test_a_takeover_does_not_seed_more_than_a_turns_worth(parts: Parts, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("dspark_spark.drafting.draft_pool.SEED_ROWS", 100)
+    monkeypatch.setattr("dspark_spark.drafting.draft_pool.MAX_PLACED_TOKENS_PER_STEP", 100)
     rig = build_pool_rig(parts)
     readers = [rig.ask([(7 * i + k) % 256 for k in range(70)], max_tokens=40) for i in range(4)]
     rig.turns(14)
@@ -279,7 +279,7 @@ def test_a_takeover_does_not_seed_more_than_a_turns_worth(parts: Parts, monkeypa
     rig.turns(1)
     assert rig.leases() == [0, 4]
     rig.finish(*readers)
-    assert SEED_ROWS > LENGTH
+    assert MAX_PLACED_TOKENS_PER_STEP > LENGTH
     rig.check_idle()
 
 
@@ -304,7 +304,7 @@ def test_a_worker_that_takes_no_context_loses_the_lease_in_the_end(
     parts: Parts, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The worker answers pings and grants no credit: no round is ever late, for none can be asked for."""
-    monkeypatch.setattr("dspark_spark.drafting.draft_pool.SEED_S", 0.2)
+    monkeypatch.setattr("dspark_spark.drafting.draft_pool.CONTEXT_TIMEOUT_S", 0.2)
     rig = build_pool_rig(parts, context_credit_rows=16)
     rig.wires[0].down = lambda frame: [] if type_of(frame) is MessageType.PONG else [frame]
     reader = rig.ask([(11 * i) % 256 for i in range(60)], max_tokens=60)
@@ -513,7 +513,7 @@ def test_a_liar_that_is_restarted_again_and_again_is_asked_ever_more_rarely(
     rig = build_pool_rig(parts, 1)
     link = rig.link_of(0)
     start(rig, 1)
-    lease = rig.pool._seats[0].lease
+    lease = rig.pool._assignments[0].lease
     pauses = []
     for _ in range(9):
         link._channel.up = True

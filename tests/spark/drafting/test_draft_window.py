@@ -244,7 +244,7 @@ def test_a_block_drafter_knows_the_whole_text_and_the_verifier_keeps_only_the_wi
 
 def test_the_opening_stays_in_the_window_of_a_draft_model(model, monkeypatch):
     rig = build_server(model)
-    contexts = rig.wire.worker._chains.drafter._contexts
+    contexts = rig.wire.worker._sampler.drafter._contexts
     windows = []
 
     def spy(draft):
@@ -294,7 +294,7 @@ def test_an_mtp_head_that_has_lost_a_chat_gets_it_again(head, monkeypatch):
     rig = build_server(head, NO_WINDOW)
     fresh = build_server(head, NO_WINDOW)
     turn = [*TEXT[:200], *rig.answer(TEXT[:200]).ids, 5, 6]
-    for line in rig.wire.worker._chains.drafter._contexts._lines:
+    for line in rig.wire.worker._sampler.drafter._contexts._lines:
         line.tokens = []  # as for another verifier's requests
     drafts = record_drafts(rig, monkeypatch)
     expected = record_drafts(fresh, monkeypatch)

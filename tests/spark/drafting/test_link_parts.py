@@ -5,7 +5,7 @@ import pytest
 
 from dspark_proto import Lane, decode_frame
 from dspark_proto.limits import SILENT_HEARTBEATS
-from dspark_spark.drafting.leases import NS, DraftLease, DraftRequest, DraftRound
+from dspark_spark.drafting.leases import NS_PER_S, DraftLease, DraftRequest, DraftRound
 from dspark_spark.drafting.link.channel import LinkChannel
 from dspark_spark.drafting.link.credit import CreditWatch
 from dspark_spark.drafting.link.dispatch import LinkEventDispatcher
@@ -67,7 +67,7 @@ def test_the_handshake_waits_longer_after_connections_that_answered_nothing(benc
     for answered in (False, False, False, True):
         handshake.answered = answered
         handshake.ended("test")
-        pauses.append(handshake.next_hello_ns / NS)
+        pauses.append(handshake.next_hello_ns / NS_PER_S)
         assert handshake.accepted()
     assert (pauses, bench.channel.counts.reconnects) == ([1, 2, 2, 0.5], 4)
 

@@ -51,7 +51,7 @@ def test_the_engines_link(endpoint: str) -> None:
         link.pump()
     for number in (1, 2):
         for lease in leases:
-            lease.known, lease.digest = number, prefix_digest(tokens[:number])
+            lease.context_end, lease.digest = number, prefix_digest(tokens[:number])
         asked = [DraftRequest(lease, number, number, number, DEPTH, None, number) for lease in leases]
         ready = link.collect(link.step(asked))
         assert sorted(ready) == [0, 1]

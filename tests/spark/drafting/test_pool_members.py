@@ -172,8 +172,8 @@ def test_a_round_that_was_asked_for_is_never_asked_for_again(parts: Parts) -> No
     """Even if the engine did: the second asking is dropped and counted, before any worker could draw."""
     rig = build_pool_rig(parts)
     start(rig, 1)
-    seat = rig.pool._seats[0]
-    request = DraftRequest(seat.lease, seat.lease.asked_round, 3, seat.lease.known, 2, None, 3)
+    seat = rig.pool._assignments[0]
+    request = DraftRequest(seat.lease, seat.lease.asked_round, 3, seat.lease.context_end, 2, None, 3)
     steps = [wire.sent.count(MessageType.STEP) for wire in rig.wires]
     assert rig.pool.collect(rig.pool.step([request])) == {}
     assert [wire.sent.count(MessageType.STEP) for wire in rig.wires] == steps

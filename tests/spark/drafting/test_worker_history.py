@@ -55,7 +55,7 @@ def test_a_short_last_chunk_of_a_prompt_leaves_no_gap(rig: Rig, monkeypatch, las
 
 
 def test_without_copying_the_worker_keeps_no_text(rig: Rig) -> None:
-    drafter = rig.wire.worker._chains.drafter
+    drafter = rig.wire.worker._sampler.drafter
     drafter._favours_repetition = False
     rig.ask(PROMPT)
     rig.turns(4)

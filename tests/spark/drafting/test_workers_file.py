@@ -246,7 +246,7 @@ def test_a_checkpoint_with_other_taps_is_refused(tiny_pair: TinyPair, tmp_path: 
     path.write_text(f"tcp://127.0.0.1:9 {other}\n")
     with pytest.raises(UserError, match=r"taps target layers \[0\].*start another verifier") as refusal:
         build_with(tiny_pair, path)
-    assert membership.OTHER_TAPS in str(refusal.value)  # by which a rollout chooses its advice
+    assert membership.OTHER_TAPS_ERROR in str(refusal.value)  # by which a rollout chooses its advice
 
 
 @pytest.mark.parametrize("is_configured", [True, False])

@@ -46,7 +46,15 @@ class ExpertTarget:
     def __init__(self, experts):
         self.experts, self.now_s, self.passes, self.scripts = experts, 0.0, [], {}
         self.description = ModelDescription(
-            1, VOCAB, 1, True, max_context=2048, even_passes=False, position_bytes=1, rollback=None, cuts_anywhere=True
+            1,
+            VOCAB,
+            1,
+            True,
+            max_context=2048,
+            has_constant_pass_time=False,
+            position_bytes=1,
+            rollback=None,
+            cuts_anywhere=True,
         )
 
     def new_cache(self, slots, length, pool=None):
@@ -68,7 +76,7 @@ class ExpertTarget:
             best += cache[segment.slot][segment.start + 1 : segment.start + 1 + len(segment.tokens)]
         self.now_s += self.seconds([(segment.slot, token) for segment in segments for token in segment.tokens])
         self.passes.append(len(best))
-        return ForwardResult(None, np.empty((len(best), 0), np.uint16), best=[best[row] for row in logit_rows])
+        return ForwardResult(None, np.empty((len(best), 0), np.uint16), argmax_ids=[best[row] for row in logit_rows])
 
 
 class Served:

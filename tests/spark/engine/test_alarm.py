@@ -6,7 +6,7 @@ import pytest
 from torch import Tensor
 
 from dspark_spark.drafting.leases import WorkerStatus
-from dspark_spark.monitoring.alarm import PROPOSALS
+from dspark_spark.monitoring.alarm import MIN_PROPOSALS
 from dspark_spark.monitoring.metrics import RoundRecord, ServerMetrics
 from tests.support.rig import Parts, build_rig
 
@@ -21,7 +21,7 @@ def value(metrics: ServerMetrics, name: str = "zero_acceptance") -> float:
 def test_an_alarm_is_logged_when_it_is_raised_and_when_it_is_over(caplog: pytest.LogCaptureFixture) -> None:
     rules = ServerMetrics(4).rules
     for accepted in (0, 0, 0, 0, 1, 0):
-        rules.record_step(PROPOSALS // 2, accepted, {}, 0)
+        rules.record_step(MIN_PROPOSALS // 2, accepted, {}, 0)
     raised, over = caplog.messages
     assert raised.startswith("alarm zero_acceptance: no draft")
     assert "another release than the drafter" in raised
@@ -31,10 +31,10 @@ def test_an_alarm_is_logged_when_it_is_raised_and_when_it_is_over(caplog: pytest
 def test_an_accepted_draft_now_and_then_is_no_alarm_but_one_warning(caplog: pytest.LogCaptureFixture) -> None:
     rules = ServerMetrics(4).rules
     for turn in range(1000):
-        rules.record_step(1, int(turn % PROPOSALS == 0), {}, 0)
+        rules.record_step(1, int(turn % MIN_PROPOSALS == 0), {}, 0)
     (warning,) = caplog.messages
     assert warning.startswith(
-        f"only 1 of {PROPOSALS} proposals had an accepted draft, so the drafter probably does not"
+        f"only 1 of {MIN_PROPOSALS} proposals had an accepted draft, so the drafter probably does not"
     )
 
 
@@ -144,8 +144,8 @@ def test_the_loss_of_the_local_drafter_is_said_at_once(caplog) -> None:
 def test_the_metric_follows_verified_proposals_only() -> None:
     metrics = ServerMetrics(4)
     assert value(metrics) == 0
-    assert PROPOSALS >= 64
-    for _ in range(PROPOSALS // 4 - 1):
+    assert MIN_PROPOSALS >= 64
+    for _ in range(MIN_PROPOSALS // 4 - 1):
         metrics.record_round(FRUITLESS)
     for _ in range(100):  # late proposals were not verified, target-only steps had none
         metrics.record_round(RoundRecord(drafts=4, drafted_tokens=16, discards={"late": 4}))
@@ -174,9 +174,9 @@ def test_a_drafter_that_is_never_right_raises_it_on_the_production_path(
         return logits
 
     monkeypatch.setattr(parts.network, "base_logits", one_sided)
-    monkeypatch.setattr(rig.wire.worker._chains.drafter, "_favours_repetition", False)
+    monkeypatch.setattr(rig.wire.worker._sampler.drafter, "_favours_repetition", False)
     reader = rig.answer([3, 14, 15], max_tokens=100, logit_bias={banned: -100.0})
     assert reader.ids == honest.ids
     assert reader.last.stats.accepted == 0
-    assert reader.last.stats.rounds > PROPOSALS
+    assert reader.last.stats.rounds > MIN_PROPOSALS
     assert value(rig.engine.metrics) == 1

@@ -271,7 +271,7 @@ def test_a_request_that_outgrows_the_worker_s_context_does_not_make_drafting_res
 
 def test_a_long_context_is_sent_again_more_rarely() -> None:
     def pause_s(rows, losses):
-        return DraftLease(0, 1, 0, Lane.GREEDY, 1, 0.0, None, [], known=rows, losses=losses).pause_ns() / 1e9
+        return DraftLease(0, 1, 0, Lane.GREEDY, 1, 0.0, None, [], context_end=rows, losses=losses).pause_ns() / 1e9
 
     assert [pause_s(rows, 9) for rows in (100, 1024, 10**6)] == [2, 16, 32]
     assert pause_s(10**6, 1) == 0

@@ -18,7 +18,7 @@ from dspark_spark.drafting.proposals import Proposal
 from dspark_spark.engine import acceptance
 from dspark_spark.engine.acceptance import argmax, sample, verify_proposal
 from dspark_spark.engine.api import GenerateRequest, SamplingParams
-from dspark_spark.engine.sequence import Sequence, first_edits, sampling_policy
+from dspark_spark.engine.sequence import Sequence, make_initial_edits, sampling_policy
 from dspark_spark.engine.text import TextStream
 from tests.lab import oracle
 
@@ -81,7 +81,7 @@ def new_sequence(seed: int = 0, **params: Any) -> Sequence:
         seed=seed,
         tokens=list(PROMPT),
         context_limit=1000,
-        edits=first_edits(request, (EOS,), VOCAB),
+        edits=make_initial_edits(request, (EOS,), VOCAB),
     )
 
 

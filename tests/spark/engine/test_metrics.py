@@ -167,7 +167,10 @@ def test_version_names_every_worker() -> None:
     engine.settings = SimpleNamespace(slots=4)
     engine.outage = None
     engine.slow_prefills = []
-    engine.link.shown = (WorkerStatus("tcp://a:1", "up", 3, None), WorkerStatus("tcp://b:2", "late", 1, "slow"))
+    engine.link.status_snapshot = (
+        WorkerStatus("tcp://a:1", "up", 3, None),
+        WorkerStatus("tcp://b:2", "late", 1, "slow"),
+    )
     engine.metrics = ServerMetrics(1)
     engine.metrics.alarms.set("pool_degraded", "why")
     unknown = {"wire_version": None, "slots": None, "epoch": None, "place": "remote", "is_used": True, "note": None}

@@ -17,7 +17,7 @@ from dspark.models.segments import Segment
 from dspark.random_models.tiny_pair import byte_tokenizer
 from dspark.sampling import block_verification, guidance
 from dspark.sampling.grammar import GrammarSpec
-from dspark.sampling.grammar_trial import translated
+from dspark.sampling.grammar_trial import translate_grammar
 from dspark.sampling.schemas.source import Schema
 from dspark.sampling.tickets import pick
 from tests.lab.proof.chi_square import chi_square, z_test
@@ -140,7 +140,7 @@ def tokens_with_laws(parts, name, asked):
     p, slot, first = PARAMETERS[name], parts.model.new_cache(1, LENGTH), None
     if "grammar" in p:
         tokenizer = LLTokenizer(byte_tokenizer(VOCAB).to_str(), eos_token=EOS)
-        first = LLMatcher(tokenizer, translated(*guidance.source_of(p["grammar"]))[0])
+        first = LLMatcher(tokenizer, translate_grammar(*guidance.source_of(p["grammar"]))[0])
     for prompt, reader in asked:
         text, matcher = reader.ids, first and first.deep_copy()
         logits = parts.model.forward(slot, [Segment(0, 0, prompt + text)]).logits

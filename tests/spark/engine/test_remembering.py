@@ -73,7 +73,7 @@ def test_working_ahead_changes_no_text_though_the_memory_grows_meanwhile(sibling
 class Indifferent:
     """A drafter that costs nothing."""
 
-    draft_ids, stop_below, works_ahead, even_passes = np.arange(288, dtype=np.int32), 0.0, False, True
+    draft_ids, stop_below, works_ahead, has_constant_pass_time = np.arange(288, dtype=np.int32), 0.0, False, True
     open = close = add_tokens = add_taps = begin = staticmethod(lambda *_: None)
 
     def next_logits(self, chains):

@@ -7,7 +7,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from dspark.random_models.tiny_pair import write_target_with_head
+from dspark.random_models.tiny_pair import write_target_with_mtp_head
 from dspark_proto import Lane
 from dspark_spark.engine.pacing.depth import DepthPlanner, StepTiming
 from dspark_spark.engine.pacing.pass_times import PassTimes
@@ -24,7 +24,7 @@ PROMPT = range(20)
 @pytest.fixture(scope="module")
 def head(tmp_path_factory):
     """A tiny target whose MTP head often ends its chains early."""
-    return parts_of(write_target_with_head(tmp_path_factory.mktemp("head")), stop_below=0.6)
+    return parts_of(write_target_with_mtp_head(tmp_path_factory.mktemp("head")), stop_below=0.6)
 
 
 def test_equal_servers_make_about_as_many_tokens_per_step():
@@ -42,7 +42,7 @@ def test_noisy_passes_give_the_true_shape_while_contexts_come_and_go(name):
         stall = 5 if rng.random() < 0.02 else 1
         return stall * true_s(size) * rng.lognormvariate(0, 0.05)
 
-    times = PassTimes(72, measure, even_passes=name != "moe")
+    times = PassTimes(72, measure, has_constant_pass_time=name != "moe")
     for level in (1, 3, 1.5, 2):
         for size in rng.choices(range(1, 7), k=100):
             times.observe(1, size, level * measure(size))
@@ -69,8 +69,8 @@ def test_a_new_profile_keeps_what_real_passes_have_shown():
 @pytest.mark.parametrize("max_size", [2, 17, 4352])
 def test_the_wildest_clock_gives_a_usable_curve(max_size):
     rng = random.Random(0)
-    for even_passes in (False, True) * 20:
-        times = PassTimes(max_size, lambda _: rng.lognormvariate(0, 2), even_passes=even_passes)
+    for has_constant_pass_time in (False, True) * 20:
+        times = PassTimes(max_size, lambda _: rng.lognormvariate(0, 2), has_constant_pass_time=has_constant_pass_time)
         for _ in range(40):
             times.observe(1, rng.randint(1, min(max_size, 6)), rng.lognormvariate(0, 2))
         assert 1e-4 < times.curve(1).seconds(1) <= times.curve(1).seconds(max_size) < 1e4 * max_size

@@ -59,8 +59,8 @@ def test_a_header_names_only_the_keywords_that_are_neither_enforced_nor_validate
 
 
 def test_tools_are_compiled_once_whatever_their_descriptions_say(endpoint, monkeypatch):
-    endpoint.engine.max_context, compiled, translated = 10**6, [], GrammarTrial.translated
-    monkeypatch.setattr(GrammarTrial, "translated", lambda *given: compiled.append(1) or translated(*given))
+    endpoint.engine.max_context, compiled, translated = 10**6, [], GrammarTrial.translate_grammar
+    monkeypatch.setattr(GrammarTrial, "translate_grammar", lambda *given: compiled.append(1) or translated(*given))
     for description in ("é" * 9000, "other"):
         schemas = [{"properties": {f"p{index}": {"description": description}}} for index in range(128)]
         schemas[-1]["properties"]["odd"] = {"pattern": "(?!a)"}

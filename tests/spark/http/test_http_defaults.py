@@ -50,7 +50,7 @@ def test_a_request_gets_what_it_names_and_the_defaults_for_the_rest(serve_with: 
 
 
 def test_the_operator_wins_over_the_model(folder: str, capsys: pytest.CaptureFixture[str]) -> None:
-    chosen = endpoints.sampling_defaults(folder, "auto", '{"temperature": 0.1, "max_tokens": 5}')
+    chosen = endpoints.read_and_print_sampling_defaults(folder, "auto", '{"temperature": 0.1, "max_tokens": 5}')
     assert chosen == SamplingDefaults(0.1, 0.95, 20, 0.0, 1.05, 5)
     said = capsys.readouterr().out
     assert said.count("\n") == 1
@@ -65,13 +65,13 @@ def test_a_gguf_has_the_defaults_of_its_directory(folder: str, tmp_path: Path) -
         writer.add_sampling_penalty_repeat(MODEL["repetition_penalty"])
         writer.add_sampling_min_p(0.05)
         writer.add_sampling_mirostat(2)
-    expected = endpoints.sampling_defaults(folder, "auto", '{"min_p": 0.05, "max_new_tokens": null}')
-    assert endpoints.sampling_defaults(str(tmp_path / "model.gguf"), "auto", "{}") == expected
+    expected = endpoints.read_and_print_sampling_defaults(folder, "auto", '{"min_p": 0.05, "max_new_tokens": null}')
+    assert endpoints.read_and_print_sampling_defaults(str(tmp_path / "model.gguf"), "auto", "{}") == expected
     assert generation_config("vllm", str(tmp_path / "model.gguf")) == {}
 
     opened = GgufContainer(tmp_path / "model.gguf")
     with patch("dspark.targets.generation_config.GgufContainer", side_effect=AssertionError("it is read again")):
-        assert endpoints.sampling_defaults(str(opened.path), "auto", "{}", gguf=opened) == expected
+        assert endpoints.read_and_print_sampling_defaults(str(opened.path), "auto", "{}", gguf=opened) == expected
 
 
 def test_whose_recommendations_are_taken(folder: str, tmp_path: Path) -> None:
@@ -81,10 +81,10 @@ def test_whose_recommendations_are_taken(folder: str, tmp_path: Path) -> None:
     assert generation_config(folder, "embedded") == MODEL
     assert generation_config("vllm", folder) == {}
     assert generation_config("auto", str(plain)) == {}
-    embedded = endpoints.sampling_defaults("embedded", "auto", "{}")
+    embedded = endpoints.read_and_print_sampling_defaults("embedded", "auto", "{}")
     assert embedded.temperature < 1
     assert embedded.max_tokens is not None
-    assert endpoints.sampling_defaults("embedded", "vllm", "{}") == SamplingDefaults()
+    assert endpoints.read_and_print_sampling_defaults("embedded", "vllm", "{}") == SamplingDefaults()
 
 
 @pytest.mark.parametrize(
@@ -99,7 +99,7 @@ def test_whose_recommendations_are_taken(folder: str, tmp_path: Path) -> None:
 )
 def test_a_wrong_value_is_named(folder: str, config: str, override: str, words: str) -> None:
     with pytest.raises(UserError, match=words):
-        endpoints.sampling_defaults(folder, config, override)
+        endpoints.read_and_print_sampling_defaults(folder, config, override)
 
 
 def test_single_options_win_over_the_json_and_the_model(folder, serve_with):
@@ -107,7 +107,7 @@ def test_single_options_win_over_the_json_and_the_model(folder, serve_with):
     http = HttpOptions(
         override_generation_config='{"temperature": 2, "top_p": 0.5}', max_tokens=5, repeat_penalty=2, **values
     )
-    defaults = endpoints.sampling_defaults(folder, "auto", endpoints.merge_sampling_options(http))
+    defaults = endpoints.read_and_print_sampling_defaults(folder, "auto", endpoints.merge_sampling_options(http))
     with serve_with(endpoints.endpoint_settings(http, defaults, {})) as endpoint:
         endpoint.chat()
         endpoint.chat(repetition_penalty=1.2)

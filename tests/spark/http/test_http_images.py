@@ -23,7 +23,7 @@ from dspark_spark.chat.tools.template_adapter import probe_template
 from dspark_spark.http import EndpointSettings
 from dspark_spark.http.anthropic.request import CountRequest
 from dspark_spark.requests.text_limit import TextLimit
-from dspark_spark.requests.tokenizer import spelled
+from dspark_spark.requests.tokenizer import decode_with_special
 from tests.spark.chat import families
 from tests.spark.http.answers import IGNORED
 from tests.spark.http.conftest import running_endpoint
@@ -138,7 +138,7 @@ def error_of(answer, status=400):
 def seen(server):
     """Return the last prompt as text, with each tile's grid where `GenerateRequest.images` says that it is."""
     request = server.engine.requests[-1]
-    texts = [spelled(server.tokenizer, [token]) for token in request.prompt_ids]
+    texts = [decode_with_special(server.tokenizer, [token]) for token in request.prompt_ids]
     for placed in reversed(request.images):
         tile = placed.image.pieces[1]
         texts[placed.start + 1 : placed.start + 1 + tile.token_count] = [b"%dx%d" % (tile.grid_width, tile.grid_height)]

@@ -7,7 +7,7 @@ import pytest
 from dspark.models.text.tokenizer import ChatTokenizer
 from dspark_spark.http import EndpointSettings
 from dspark_spark.http.infill.fim_tokens import find_fim_tokens
-from dspark_spark.requests.tokenizer import spelled
+from dspark_spark.requests.tokenizer import decode_with_special
 from tests.dspark.models.conversations import tokenizer_with_control_tokens
 from tests.spark.http.answers import IGNORED
 from tests.spark.http.conftest import running_endpoint
@@ -43,7 +43,9 @@ def coder(endpoint):
 
 
 def prompts(endpoint):
-    return [spelled(endpoint.tokenizer, request.prompt_ids).decode() for request in endpoint.engine.requests]
+    return [
+        decode_with_special(endpoint.tokenizer, request.prompt_ids).decode() for request in endpoint.engine.requests
+    ]
 
 
 @pytest.mark.parametrize(
@@ -58,7 +60,9 @@ def prompts(endpoint):
 def test_the_vocabulary_tells_the_form(marks, prompt):
     tokenizer = model(marks, "add_special_tokens")
     found = find_fim_tokens(tokenizer)
-    assert (found and spelled(tokenizer, next(found.prompts("a", "z", 99, [("m.py", "m")]))[0]).decode()) == prompt
+    assert (
+        found and decode_with_special(tokenizer, next(found.prompts("a", "z", 99, [("m.py", "m")]))[0]).decode()
+    ) == prompt
 
 
 @pytest.mark.parametrize(
@@ -75,7 +79,7 @@ def test_the_vocabulary_tells_the_form(marks, prompt):
 def test_what_is_far_from_the_gap_goes_first(endpoint, room, prompt):
     files = [("x", "1"), ("y", "2\n")]
     [(ids, is_cut)] = find_fim_tokens(endpoint.tokenizer).prompts(["abcdefghij"], "0123456789", room, files)
-    assert (spelled(endpoint.tokenizer, ids).decode(), is_cut) == (prompt, room < 39)
+    assert (decode_with_special(endpoint.tokenizer, ids).decode(), is_cut) == (prompt, room < 39)
 
 
 @pytest.mark.parametrize("route", ["/infill", "/v1/completions"])

@@ -9,7 +9,7 @@ import pytest
 
 from dspark.sampling.processors import target_row
 from dspark_spark.engine.api import Delta
-from dspark_spark.engine.sequence import first_edits, sampling_policy
+from dspark_spark.engine.sequence import make_initial_edits, sampling_policy
 from dspark_spark.http.generation import ChoiceState
 from dspark_spark.http.timings import timings_of
 from dspark_spark.requests import llama_cpp_samplers
@@ -26,7 +26,7 @@ def params_of(endpoint, **fields):
 def test_samplers_that_are_off_leave_a_request_on_the_fast_path(endpoint):
     off = {"repeat_penalty": 1, "repeat_last_n": 64, "dry_multiplier": 0, "dry_base": 1.75, "top_n_sigma": -1}
     params = params_of(endpoint, **off, xtc_probability=0.5, xtc_threshold=1, n_predict=-1, temperature=0)
-    assert first_edits(endpoint.engine.requests[-1], (), 258) is None
+    assert make_initial_edits(endpoint.engine.requests[-1], (), 258) is None
     assert replace(params, repetition_window=None) == params_of(endpoint, temperature=0)
 
 
@@ -52,7 +52,9 @@ def test_every_value_is_obeyed_or_refused(endpoint, name):
             continue
         assert IGNORED not in answer.headers
         request = endpoint.engine.requests[-1]
-        assert target_row(logits, sampling_policy(request.params), first_edits(request, (), 258)).argmax() == ord("a")
+        assert target_row(
+            logits, sampling_policy(request.params), make_initial_edits(request, (), 258)
+        ).argmax() == ord("a")
 
 
 class WordTokenizer(ByteChatTokenizer):

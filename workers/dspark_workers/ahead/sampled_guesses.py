@@ -31,12 +31,12 @@ MAX_PLANNED_PASSES = 16
 def can_draw_ahead(drafter: HostDrafter, sent: ProposalBuilder) -> bool:
     """Return whether `SampledGuesses` can prepare the round after `sent`.
 
-    The drafter must run token trees, in passes whose time does not depend on their tokens (`even_passes`). Some
-    verifiers number a round by its position. A later round could then reuse the random numbers of a wrong guess.
+    The drafter must run token trees, in passes whose time does not depend on their tokens (`has_constant_pass_time`).
+    Some verifiers number a round by its position. A later round could then reuse the random numbers of a wrong guess.
     """
     is_numbered_by_position = sent.keys.round == sent.anchor_position
-    has_fixed_work = drafter.even_passes and tree_drafter_of(drafter) is not None
-    return has_fixed_work and not sent.chain.policy.certain and not is_numbered_by_position
+    has_fixed_work = drafter.has_constant_pass_time and tree_drafter_of(drafter) is not None
+    return has_fixed_work and not sent.chain.policy.is_one_hot and not is_numbered_by_position
 
 
 class SampledGuesses(Guesses):

@@ -7,16 +7,16 @@ import re
 from collections.abc import Iterable
 
 from dspark.app.launcher.kubernetes.kubectl import Kubectl
-from dspark.app.launcher.kubernetes.manifests import Object
+from dspark.app.launcher.kubernetes.manifests import KubernetesObject
 from dspark.app.launcher.kubernetes.workloads import Workload
 from dspark.errors import UserError
 
 FAILED_CREATE = "FailedCreate"
 
 
-def find_refusals(kubectl: Kubectl, running: Iterable[Workload], pods: list[Object]) -> list[str]:
+def find_refusals(kubectl: Kubectl, running: Iterable[Workload], pods: list[KubernetesObject]) -> list[str]:
     """Return a message for each workload whose controller reports that it cannot create a missing pod."""
-    events: list[Object] | None = None
+    events: list[KubernetesObject] | None = None
     refusals = []
     for workload in running:
         if workload.kind == "Deployment":  # it repeats the events of its ReplicaSets in a condition
@@ -34,7 +34,7 @@ def find_refusals(kubectl: Kubectl, running: Iterable[Workload], pods: list[Obje
     return refusals
 
 
-def _fetch_events(kubectl: Kubectl) -> list[Object]:
+def _fetch_events(kubectl: Kubectl) -> list[KubernetesObject]:
     """Return the namespace's FailedCreate events, the latest last. An account that may not list them gets none."""
     try:
         events = kubectl.get("events", f"--field-selector=reason={FAILED_CREATE}")
@@ -45,7 +45,7 @@ def _fetch_events(kubectl: Kubectl) -> list[Object]:
     return sorted(events.values(), key=_read_timestamp)
 
 
-def _is_about(event: Object, workload: Workload) -> bool:
+def _is_about(event: KubernetesObject, workload: Workload) -> bool:
     metadata = workload.body["metadata"]
     subject = event["involvedObject"]
     if subject.get("uid") == metadata["uid"]:
@@ -57,5 +57,5 @@ def _is_about(event: Object, workload: Workload) -> bool:
     return has_its_name and _read_timestamp(event) >= metadata["creationTimestamp"]
 
 
-def _read_timestamp(event: Object) -> str:
+def _read_timestamp(event: KubernetesObject) -> str:
     return str(event.get("lastTimestamp") or event["metadata"]["creationTimestamp"])

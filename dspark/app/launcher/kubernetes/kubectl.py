@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 from dspark.app.launcher import tools
 from dspark.app.launcher.cluster import KubernetesSettings
-from dspark.app.launcher.kubernetes.manifests import INSTANCE, MANAGED_BY, Object, name_of
+from dspark.app.launcher.kubernetes.manifests import INSTANCE, MANAGED_BY, KubernetesObject, name_of
 
 REQUEST_TIMEOUT_S = 60
 
@@ -47,7 +47,7 @@ class Kubectl:
         reviews = [review | {"spec": {"resourceAttributes": attributes | {"verb": verb}}} for verb in verbs]
         return all(answer["status"]["allowed"] for answer in self.create(reviews))
 
-    def create(self, manifests: Collection[Object], *options: str) -> list[Object]:
+    def create(self, manifests: Collection[KubernetesObject], *options: str) -> list[KubernetesObject]:
         """Create objects that must not exist yet, and return them."""
         text = "\n".join(map(json.dumps, manifests))
         output = self.run("create", "--filename=-", "--validate=false", "--output=json", *options, stdin=text)
@@ -58,16 +58,16 @@ class Kubectl:
             output = output[end:]
         return created
 
-    def get(self, *arguments: str) -> dict[str, Object]:
+    def get(self, *arguments: str) -> dict[str, KubernetesObject]:
         """Return the requested objects that exist, by name."""
         return _parse_objects_by_name(self.run("get", *arguments, "--ignore-not-found", "--output=json"))
 
-    def apply(self, manifests: Collection[Object], *options: str) -> dict[str, Object]:
+    def apply(self, manifests: Collection[KubernetesObject], *options: str) -> dict[str, KubernetesObject]:
         """Apply manifests, and return the resulting objects by name."""
         text = "\n".join(map(json.dumps, manifests))
         return _parse_objects_by_name(self.run("apply", "--filename=-", "--output=json", *options, stdin=text))
 
-    def patch(self, name: str, fields: Object, expected: Object) -> None:
+    def patch(self, name: str, fields: KubernetesObject, expected: KubernetesObject) -> None:
         """Replace some fields of an object atomically, or fail if the fields in `expected` have other values.
 
         The keys of `fields` and `expected` are JSON pointers.
@@ -82,7 +82,7 @@ def selector(cluster_name: str) -> str:
     return f"--selector={MANAGED_BY}=dspark,{INSTANCE}={cluster_name}"
 
 
-def _parse_objects_by_name(output: str) -> dict[str, Object]:
+def _parse_objects_by_name(output: str) -> dict[str, KubernetesObject]:
     if not output.strip():
         return {}
     parsed = json.loads(output)

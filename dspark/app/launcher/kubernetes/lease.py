@@ -17,7 +17,7 @@ from datetime import UTC, datetime
 from time import monotonic, sleep
 
 from dspark.app.launcher.kubernetes.kubectl import Kubectl
-from dspark.app.launcher.kubernetes.manifests import INSTANCE, MANAGED_BY, Object
+from dspark.app.launcher.kubernetes.manifests import INSTANCE, MANAGED_BY, KubernetesObject
 from dspark.errors import UserError
 
 DURATION_S = 30
@@ -100,7 +100,7 @@ class ClusterLease:
                 raise self._in_use_error(competing_lease) from None
             raise
 
-    def _await_release_or_expiry(self) -> Object | None:
+    def _await_release_or_expiry(self) -> KubernetesObject | None:
         """Return the Lease once it has expired, or None once it is gone. Raises UserError if its holder is alive."""
         initial_lease = self._fetch()
         if initial_lease is None:
@@ -119,12 +119,12 @@ class ClusterLease:
             sleep(WATCH_INTERVAL_S)
         return current_lease
 
-    def _in_use_error(self, lease: Object) -> UserError:
+    def _in_use_error(self, lease: KubernetesObject) -> UserError:
         since = lease["spec"].get("acquireTime", "").partition(".")[0].replace("T", " ")
         problem = f"{_holder_of(lease)} has been changing {self._cluster_name} since {since} UTC"
         return UserError(f"{problem}: wait for it, or end it with Ctrl-C")
 
-    def _fetch(self) -> Object | None:
+    def _fetch(self) -> KubernetesObject | None:
         return self._kubectl.get(self._name).get(self._name)
 
     def _create(self) -> None:
@@ -132,7 +132,7 @@ class ClusterLease:
         lease = {"apiVersion": "coordination.k8s.io/v1", "kind": "Lease", "metadata": metadata}
         self._kubectl.create([lease | {"spec": self._new_spec()}])
 
-    def _new_spec(self) -> Object:
+    def _new_spec(self) -> KubernetesObject:
         now = _now()
         return {
             "holderIdentity": self._identity,
@@ -142,7 +142,7 @@ class ClusterLease:
         }
 
 
-def _holder_of(lease: Object) -> str:
+def _holder_of(lease: KubernetesObject) -> str:
     return str(lease["spec"].get("holderIdentity", "an unknown command"))
 
 

@@ -46,7 +46,7 @@ from dspark.errors import UserError
 from dspark.process.access import secret_files
 from dspark_spark.requests import router_protocol
 
-Object = dict[str, Any]
+KubernetesObject = dict[str, Any]
 
 INSTANCE = "app.kubernetes.io/instance"
 COMPONENT = "app.kubernetes.io/component"
@@ -115,7 +115,7 @@ def _count_consecutive_ranks(service: ServiceSpec) -> list[int]:
     return [len(list(run)) for ranks in service.placements for _, run in groupby(ranks)]
 
 
-def objects(cluster: ClusterSpec) -> list[Object]:
+def objects(cluster: ClusterSpec) -> list[KubernetesObject]:
     """Return all objects of a cluster. Raises UserError."""
     cluster = in_pods(cluster)
     manifests = []
@@ -137,7 +137,7 @@ def generated_secret_name(cluster: ClusterSpec) -> str:
     return f"{cluster.name}-generated-keys"
 
 
-def new_generated_secret(cluster: ClusterSpec) -> Object:
+def new_generated_secret(cluster: ClusterSpec) -> KubernetesObject:
     """Return a Secret with new generated keys. It is not among the `objects`, which are printed and compared."""
     labels = {MANAGED_BY: "dspark", INSTANCE: cluster.name}
     metadata = {"name": generated_secret_name(cluster), "namespace": cluster.kubernetes.namespace, "labels": labels}
@@ -151,12 +151,12 @@ def describe_secret_creation(cluster: ClusterSpec) -> str:
     return f"kubectl -n {cluster.kubernetes.namespace} create secret generic {generated_secret_name(cluster)} {files}"
 
 
-def name_of(manifest: Object) -> str:
+def name_of(manifest: KubernetesObject) -> str:
     """Return an object's KIND/NAME, by which kubectl knows it."""
     return f"{manifest['kind']}/{manifest['metadata']['name']}"
 
 
-def service_of(manifest: Object) -> str:
+def service_of(manifest: KubernetesObject) -> str:
     """Return the name of the group, pool or router that an object belongs to."""
     return str(manifest["metadata"].get("labels", {}).get(COMPONENT, ""))
 
@@ -183,11 +183,11 @@ class _ObjectBuilder:
         first_replica = service.replicas[0]
         self._ports = fixed_ports([first_replica])[first_replica.name]
 
-    def _object(self, version: str, kind: str, name: str, **body: object) -> Object:
+    def _object(self, version: str, kind: str, name: str, **body: object) -> KubernetesObject:
         metadata = {"name": name, "namespace": self._settings.namespace, "labels": self._labels}
         return {"apiVersion": version, "kind": kind, "metadata": metadata, **body}
 
-    def _disruption_budget(self) -> Object:
+    def _disruption_budget(self) -> KubernetesObject:
         spec = {
             # It covers every rank, because losing any rank stops the whole replica.
             "selector": {"matchLabels": self._labels},
@@ -196,7 +196,7 @@ class _ObjectBuilder:
         }
         return self._object("policy/v1", "PodDisruptionBudget", self._name, spec=spec)
 
-    def _mount_keys(self, pod: Object, paths: list[str]) -> list[Object]:
+    def _mount_keys(self, pod: KubernetesObject, paths: list[str]) -> list[KubernetesObject]:
         """Mount the Secrets that hold these key files into a pod, and return the mounts.
 
         `paths` are results of `_path_in_secret`.
@@ -213,14 +213,14 @@ class _ObjectBuilder:
         pod["containers"][0]["volumeMounts"] += mounts
         return mounts
 
-    def _router_variables(self) -> list[Object]:
+    def _router_variables(self) -> list[KubernetesObject]:
         """Return the variable with the router's secret, if the service needs it."""
         if not self._cluster.needs_router_secret(self._service):
             return []
         reference = {"name": generated_secret_name(self._cluster), "key": generated_keys.ROUTER_SECRET}
         return [{"name": router_protocol.SECRET_VARIABLE, "valueFrom": {"secretKeyRef": reference}}]
 
-    def _http_service(self, name: str, selector: dict[str, str], **spec: object) -> Object:
+    def _http_service(self, name: str, selector: dict[str, str], **spec: object) -> KubernetesObject:
         port = {"name": "http", "port": self._ports["port"], "targetPort": "http"}
         return self._object("v1", "Service", name, spec={"selector": selector, "ports": [port], **spec})
 
@@ -228,10 +228,10 @@ class _ObjectBuilder:
 class _RouterObjectBuilder(_ObjectBuilder):
     """Builds the router's objects. Its pods are independent of each other, and share a Service."""
 
-    def objects(self) -> list[Object]:
+    def objects(self) -> list[KubernetesObject]:
         same_node = {"topologyKey": "kubernetes.io/hostname", "labelSelector": {"matchLabels": self._labels}}
         spreading = {"preferredDuringSchedulingIgnoredDuringExecution": [{"weight": 100, "podAffinityTerm": same_node}]}
-        pod: Object = {
+        pod: KubernetesObject = {
             "affinity": {"podAntiAffinity": spreading},
             "terminationGracePeriodSeconds": ENDPOINT_DELAY_S + self._cluster.deadlines.kill_s,
             "automountServiceAccountToken": False,
@@ -262,7 +262,7 @@ class _RouterObjectBuilder(_ObjectBuilder):
             raise UserError("router: give its TLS files and API keys different file names, as keys of one Secret")
         return mounted_paths
 
-    def _container(self) -> Object:
+    def _container(self) -> KubernetesObject:
         groups = [_RoleObjectBuilder(self._cluster, self._cluster.services[name]) for name in self._service.routes_to]
         host = "::" if self._is_ipv6 else "0.0.0.0"
         arguments = control.arguments(ROUTER_FOLDER, host, self._ports["port"], {})
@@ -312,7 +312,7 @@ class _RoleObjectBuilder(_ObjectBuilder):
         if len(f"{self._name}-{len(service.placements)}") > MAX_NAME_LENGTH or not self._name[0].isalpha():
             raise UserError(f"name: Kubernetes cannot use {self._name}: begin with a letter, and keep it short")
 
-    def objects(self) -> list[Object]:
+    def objects(self) -> list[KubernetesObject]:
         replica_count = len(self._service.placements)
         # Ranks must find each other before any of them is ready.
         peer_service_spec = {"clusterIP": "None", "publishNotReadyAddresses": True, "selector": self._labels}
@@ -360,7 +360,7 @@ class _RoleObjectBuilder(_ObjectBuilder):
         address = f"{self._service.transport}://{pod}.{self._name}:{self._ports['port']}"
         return worker_line(address, self._service, _POD_SITE, configured)
 
-    def _stateful_set(self, name: str, pod_count: int, replica: ReplicaSpec) -> Object:
+    def _stateful_set(self, name: str, pod_count: int, replica: ReplicaSpec) -> KubernetesObject:
         labels = self._labels | {"app.kubernetes.io/name": name}
         spec = {
             "serviceName": self._name,
@@ -372,7 +372,7 @@ class _RoleObjectBuilder(_ObjectBuilder):
         }
         return self._object("apps/v1", "StatefulSet", name, spec=spec)
 
-    def _leader_worker_set(self, replica_count: int) -> Object:
+    def _leader_worker_set(self, replica_count: int) -> KubernetesObject:
         leader_address = f"{_REFERENCE_DOLLAR}(LWS_LEADER_ADDRESS)"
         template = {
             "size": self._pods_per_replica,
@@ -383,7 +383,7 @@ class _RoleObjectBuilder(_ObjectBuilder):
         spec = {"replicas": replica_count, "startupPolicy": "LeaderCreated", "leaderWorkerTemplate": template}
         return self._object("leaderworkerset.x-k8s.io/v1", "LeaderWorkerSet", self._name, spec=spec)
 
-    def _pod(self, labels: dict[str, str], replica: ReplicaSpec, master: str, probed: bool) -> Object:
+    def _pod(self, labels: dict[str, str], replica: ReplicaSpec, master: str, probed: bool) -> KubernetesObject:
         """Return the pod template of `replica`, and of any further replicas in its workload.
 
         `master` is the address of rank 0. With `probed`, the container gets health probes.
@@ -394,7 +394,7 @@ class _RoleObjectBuilder(_ObjectBuilder):
         container["volumeMounts"] = [{"name": volume["name"], "mountPath": path} for path, volume in volumes.items()]
         if self._stop_delay_s:
             container["lifecycle"] = {"preStop": {"exec": {"command": self._pre_stop_command()}}}
-        spec: Object = {
+        spec: KubernetesObject = {
             "terminationGracePeriodSeconds": self._stop_delay_s + self._cluster.deadlines.kill_s,
             "automountServiceAccountToken": False,
             "enableServiceLinks": False,
@@ -411,7 +411,7 @@ class _RoleObjectBuilder(_ObjectBuilder):
         _override(spec, overrides)
         return {"metadata": {"labels": labels}, "spec": spec}
 
-    def _key_copier(self, paths: list[str], overrides: Mapping[str, Any]) -> Object:
+    def _key_copier(self, paths: list[str], overrides: Mapping[str, Any]) -> KubernetesObject:
         """Return the init container that copies the keys. A namespace's policies and quotas apply to it too."""
         copy_command = ["install", "-m", "600", *paths, KEYS_FOLDER]
         return {
@@ -439,16 +439,16 @@ class _RoleObjectBuilder(_ObjectBuilder):
         script = f"sleep {self._stop_delay_s}; [ -e {DRAIN_MARKER} ] || sleep {self._cluster.deadlines.stop_s}"
         return ["sh", "-c", script]
 
-    def _security_context(self, file_context: Object) -> Object:
+    def _security_context(self, file_context: KubernetesObject) -> KubernetesObject:
         """Return what dspark adds to the pod's securityContext. `file_context` is the cluster file's."""
-        added_fields: Object = {}
+        added_fields: KubernetesObject = {}
         if self._settings.models_claim:  # a new volume is root's, and hides the image's directory
             added_fields |= {"fsGroup": VOLUME_GROUP_ID, "fsGroupChangePolicy": "OnRootMismatch"}
         if self._settings.rdma and not ("runAsUser" in file_context or file_context.get("runAsNonRoot")):
             added_fields["runAsUser"] = 0  # any other user loses IPC_LOCK at exec; root keeps no other capability
         return added_fields
 
-    def _volumes(self) -> dict[str, Object]:
+    def _volumes(self) -> dict[str, KubernetesObject]:
         volumes = {"/dev/shm": {"name": "shm", "emptyDir": {"medium": "Memory"}}}
         if self._service.kind != WORKER:
             volumes[WORKERS_FOLDER] = {"name": "workers", "configMap": {"name": self._name}}
@@ -471,7 +471,7 @@ class _RoleObjectBuilder(_ObjectBuilder):
         peer_urls = tuple(f"http://{group._name}-ready:{group._ports['port']}" for group in groups)
         return ReplicaKvAdvice(peer_urls=peer_urls)
 
-    def _container(self, replica: ReplicaSpec, master: str) -> Object:
+    def _container(self, replica: ReplicaSpec, master: str) -> KubernetesObject:
         service = self._service
         settings = self._settings
         wildcard_address = "::" if self._is_ipv6 else "0.0.0.0"
@@ -486,7 +486,7 @@ class _RoleObjectBuilder(_ObjectBuilder):
         }
         layout = ClusterLayout(self._cluster, dict.fromkeys(replica.ranks, _POD_SITE), {replica.name: self._ports})
         command = layout.command(replica, 0, flag_overrides)
-        words = ["python3", *command.words[1:]]
+        words = ["python3", *command.argv[1:]]
         in_leader_worker_set = self._pods_per_replica > 1 and not self._has_stateful_set_per_replica
         rank_label = WORKER_INDEX if in_leader_worker_set else POD_INDEX
         pod_field_paths = {"POD_IP": "status.podIP", "DSPARK_RANK": f"metadata.labels['{rank_label}']"}
@@ -515,7 +515,7 @@ class _RoleObjectBuilder(_ObjectBuilder):
             "terminationMessagePolicy": "FallbackToLogsOnError",
         }
 
-    def _probes(self) -> Object:
+    def _probes(self) -> KubernetesObject:
         deadlines = self._cluster.deadlines
         ready_route = "/health" if self._service.kind == VLLM else "/ready"
         return {
@@ -524,8 +524,8 @@ class _RoleObjectBuilder(_ObjectBuilder):
             "livenessProbe": self._probe("/health", deadlines.health_s),
         }
 
-    def _probe(self, route: str, within_s: int) -> Object:
-        handler: Object = {"httpGet": {"path": route, "port": "http"}}
+    def _probe(self, route: str, within_s: int) -> KubernetesObject:
+        handler: KubernetesObject = {"httpGet": {"path": route, "port": "http"}}
         if self._has_stateful_set_per_replica:  # all ranks share a template, and only rank 0 has a port
             url = f"http://localhost:{self._ports.get('http_port', self._ports['port'])}{route}"
             handler = {"exec": {"command": ["sh", "-c", f'[ "$DSPARK_RANK" != 0 ] || curl -fs --noproxy "*" {url}']}}
@@ -538,7 +538,7 @@ def _path_in_secret(path: str) -> str:
     return f"{folder}/{posixpath.basename(path)}"
 
 
-def _secret_volume(volume_name: str, secret_name: str, file_names: list[str]) -> Object:
+def _secret_volume(volume_name: str, secret_name: str, file_names: list[str]) -> KubernetesObject:
     items = [{"key": name, "path": name} for name in file_names]
     return {"name": volume_name, "secret": {"secretName": secret_name, "items": items}}
 
@@ -559,7 +559,7 @@ def _with_answers_folder_per_replica(words: list[str], first_replica: ReplicaSpe
     return [*words[:position], numbered_folder, *words[position + 1 :]]
 
 
-def _standard_resources(overrides: Mapping[str, Any]) -> Object:
+def _standard_resources(overrides: Mapping[str, Any]) -> KubernetesObject:
     """Return the requests and limits of a `pod` key, without devices. The API server reports a malformed key."""
     resources = overrides.get("resources")
     if not isinstance(resources, dict):
@@ -571,16 +571,16 @@ def _standard_resources(overrides: Mapping[str, Any]) -> Object:
     }
 
 
-def _container_security_context(locks_memory: bool = False) -> Object:
+def _container_security_context(locks_memory: bool = False) -> KubernetesObject:
     capabilities = {"drop": ["ALL"]} | ({"add": ["IPC_LOCK"]} if locks_memory else {})
     return {"allowPrivilegeEscalation": False, "capabilities": capabilities}
 
 
-def _probe_timing(within_s: int) -> Object:
+def _probe_timing(within_s: int) -> KubernetesObject:
     return {"periodSeconds": 2, "timeoutSeconds": 2, "failureThreshold": max(1, within_s // 2)}
 
 
-def _override(pod_spec: Object, overrides: Mapping[str, Any]) -> None:
+def _override(pod_spec: KubernetesObject, overrides: Mapping[str, Any]) -> None:
     """Merge the `pod` key of the cluster file into a pod and its container."""
     for key, value in overrides.items():
         is_container_field = key in ("image", "resources", "volumeMounts", "envFrom")

@@ -12,7 +12,7 @@ from dspark.app.launcher.cluster import ROUTER
 from dspark.app.launcher.kubernetes import workloads
 from dspark.app.launcher.kubernetes.kubectl import Kubectl, selector
 from dspark.app.launcher.kubernetes.lease import ClusterLease
-from dspark.app.launcher.kubernetes.manifests import INSTANCE, MANAGED_BY, Object, name_of, service_of
+from dspark.app.launcher.kubernetes.manifests import INSTANCE, MANAGED_BY, KubernetesObject, name_of, service_of
 from dspark.errors import UserError
 
 OWNED_KINDS = ("StatefulSet", "LeaderWorkerSet", "Deployment", "Service", "ConfigMap", "PodDisruptionBudget", "Secret")
@@ -29,7 +29,7 @@ DELETION_MARGIN_S = 120
 _UNLISTABLE_KIND_ERROR = re.compile(r'(?:have a resource type|cannot list resource) "(\w+)"')
 
 
-def is_owned(existing: Object, cluster_name: str) -> bool:
+def is_owned(existing: KubernetesObject, cluster_name: str) -> bool:
     """Return whether dspark has made an object for this cluster.
 
     Labels alone do not prove ownership: `kubectl expose` copies them, and so does the LeaderWorkerSet controller.
@@ -45,7 +45,7 @@ def is_owned(existing: Object, cluster_name: str) -> bool:
     return re.fullmatch(re.escape(f"{cluster_name}-{service}") + suffix, metadata["name"]) is not None
 
 
-def _has_controller(existing: Object) -> bool:
+def _has_controller(existing: KubernetesObject) -> bool:
     return any(owner.get("controller") for owner in existing["metadata"].get("ownerReferences", ()))
 
 
@@ -55,7 +55,7 @@ def foreign_error(name: str, cluster_name: str) -> UserError:
     return UserError(f"{name} exists, and dspark has not made it for {cluster_name}: {remedy}")
 
 
-def read_annotation(live: Mapping[str, Object], key: str) -> str | None:
+def read_annotation(live: Mapping[str, KubernetesObject], key: str) -> str | None:
     """Return the annotation `key` from any `live` object. A cluster from an earlier release has none."""
     values = (existing["metadata"].get("annotations", {}).get(key) for existing in live.values())
     return next(filter(None, values), None)
@@ -80,7 +80,7 @@ class ClusterObjects:
         with self._lease.held():
             yield
 
-    def find(self) -> dict[str, Object]:
+    def find(self) -> dict[str, KubernetesObject]:
         """Return the cluster's objects by name, except for kinds that the account may not list."""
         while True:
             kind_by_plural = {f"{kind.lower()}s": kind for kind in self._listable_kinds}
@@ -97,7 +97,7 @@ class ClusterObjects:
         """Return whether the last `find` has listed objects of this name's kind."""
         return name.partition("/")[0] in self._listable_kinds
 
-    def fetch(self, name: str) -> Object:
+    def fetch(self, name: str) -> KubernetesObject:
         """Return an object. Raises UserError if it is gone, or is no longer the cluster's."""
         live_object = self.kubectl.get(name).get(name)
         if live_object is None:
@@ -106,10 +106,10 @@ class ClusterObjects:
             raise foreign_error(name, self.cluster_name)
         return live_object
 
-    def pods(self) -> list[Object]:
+    def pods(self) -> list[KubernetesObject]:
         return list(self.kubectl.get("pods", selector(self.cluster_name)).values())
 
-    def apply(self, manifests: Collection[Object]) -> None:
+    def apply(self, manifests: Collection[KubernetesObject]) -> None:
         """Create or update objects. Raises UserError, and changes nothing, if any of them is somebody else's."""
         self._confirm_lock()
         for name, existing in self.kubectl.get(*map(name_of, manifests)).items():
@@ -117,7 +117,7 @@ class ClusterObjects:
                 raise foreign_error(name, self.cluster_name)
         self.kubectl.apply(manifests)
 
-    def create_if_missing(self, manifest: Object) -> bool:
+    def create_if_missing(self, manifest: KubernetesObject) -> bool:
         """Create an object unless its name is taken, by whomever. Return whether it is new. Raises UserError."""
         self._confirm_lock()
         with suppress(UserError):  # an account may have the right to create Secrets, and none to read them
@@ -131,7 +131,7 @@ class ClusterObjects:
             return False
         return True
 
-    def patch(self, name: str, fields: Object) -> None:
+    def patch(self, name: str, fields: KubernetesObject) -> None:
         """Replace some fields of an object, as `Kubectl.patch` does."""
         self._confirm_lock()
         self.kubectl.patch(name, fields, expected={"/metadata/uid": self.fetch(name)["metadata"]["uid"]})
@@ -160,7 +160,7 @@ class ClusterObjects:
             remedy = "`dspark status` shows the pods that remain, whose node may be down"
             raise UserError(f"the deletion has not finished within {timeout_s} s: {remedy}") from None
 
-    def delete_pods(self, pods: Collection[Object]) -> None:
+    def delete_pods(self, pods: Collection[KubernetesObject]) -> None:
         """Delete pods gracefully, without waiting for them."""
         self._confirm_lock()
         self.kubectl.run("delete", "--ignore-not-found", "--wait=false", *map(name_of, pods))
@@ -180,8 +180,8 @@ class ClusterObjects:
         assert self._lease is not None, "objects change only within `locked`"
         self._lease.confirm()
 
-    def _fetch_owned(self, names: Collection[str]) -> dict[str, Object]:
+    def _fetch_owned(self, names: Collection[str]) -> dict[str, KubernetesObject]:
         return self._owned_among(self.kubectl.get(*names)) if names else {}
 
-    def _owned_among(self, live_objects: Mapping[str, Object]) -> dict[str, Object]:
+    def _owned_among(self, live_objects: Mapping[str, KubernetesObject]) -> dict[str, KubernetesObject]:
         return {name: existing for name, existing in live_objects.items() if is_owned(existing, self.cluster_name)}

@@ -15,7 +15,7 @@ from dspark.app.launcher import offers
 from dspark.app.launcher.cluster import ROUTER, WORKER, ClusterSpec
 from dspark.app.launcher.kubernetes import manifests, workloads
 from dspark.app.launcher.kubernetes.kubectl import Kubectl
-from dspark.app.launcher.kubernetes.manifests import Object, name_of, service_of
+from dspark.app.launcher.kubernetes.manifests import KubernetesObject, name_of, service_of
 from dspark.app.launcher.kubernetes.objects import ClusterObjects, foreign_error, is_owned
 from dspark.app.launcher.kubernetes.workloads import Workload
 from dspark.errors import UserError
@@ -31,8 +31,8 @@ class ObjectChange:
     `descriptions` has the lines that the user is shown, and is empty if nothing changes.
     """
 
-    manifest: Object
-    before: Object | None
+    manifest: KubernetesObject
+    before: KubernetesObject | None
     descriptions: list[str]
     replaces_pods: bool = False
     adds_replicas: bool = False
@@ -51,7 +51,7 @@ class ObjectChange:
 class RolloutPlan:
     """The changes that turn the running objects into `manifests`."""
 
-    manifests: list[Object]
+    manifests: list[KubernetesObject]
     removed: list[str]  # the names of the objects to delete after all steps
     obstacles: list[str]  # the changes that cannot be made replica by replica
     steps_by_service: list[list[ObjectChange]] = field(default_factory=list)  # in the order of the rollout
@@ -67,7 +67,7 @@ class RolloutPlan:
         return [*lines, *(f"remove {name}" for name in self.removed)]
 
 
-def make(objects: ClusterObjects, cluster: ClusterSpec, live: dict[str, Object]) -> RolloutPlan:
+def make(objects: ClusterObjects, cluster: ClusterSpec, live: dict[str, KubernetesObject]) -> RolloutPlan:
     """Return the plan from the cluster's `live` objects to `cluster`, and print any warnings.
 
     Raises UserError unless every name is free or belongs to the cluster, the API server accepts every object, and what
@@ -120,7 +120,7 @@ def make(objects: ClusterObjects, cluster: ClusterSpec, live: dict[str, Object])
     return plan
 
 
-def routed_offers(objects: dict[str, Object]) -> list[offers.RouterOffer]:
+def routed_offers(objects: dict[str, KubernetesObject]) -> list[offers.RouterOffer]:
     """Return the offer of each replica behind the router.
 
     It is read from the pods' commands, because the file that was applied last may be another operator's.
@@ -137,7 +137,7 @@ def routed_offers(objects: dict[str, Object]) -> list[offers.RouterOffer]:
     return replica_offers
 
 
-def _wanted_manifests(kubectl: Kubectl, cluster: ClusterSpec) -> dict[str, Object]:
+def _wanted_manifests(kubectl: Kubectl, cluster: ClusterSpec) -> dict[str, KubernetesObject]:
     """Return the manifests by name, without the disruption budgets that the user has already or may not create."""
     manifest_by_name = {name_of(manifest): manifest for manifest in manifests.objects(cluster)}
     if not kubectl.is_allowed(("create", "list"), "policy", "poddisruptionbudgets"):
@@ -157,7 +157,7 @@ def _wanted_manifests(kubectl: Kubectl, cluster: ClusterSpec) -> dict[str, Objec
     return manifest_by_name
 
 
-def _covers(budget: Object, workload: Workload) -> bool:
+def _covers(budget: KubernetesObject, workload: Workload) -> bool:
     """Return whether a disruption budget selects a workload by its labels. Expressions are not evaluated."""
     selector = budget["spec"].get("selector")
     if selector is None or selector.get("matchExpressions"):
@@ -166,8 +166,8 @@ def _covers(budget: Object, workload: Workload) -> bool:
 
 
 def _fetch_objects_with_same_names(
-    kubectl: Kubectl, cluster: ClusterSpec, wanted_manifests: dict[str, Object]
-) -> dict[str, Object]:
+    kubectl: Kubectl, cluster: ClusterSpec, wanted_manifests: dict[str, KubernetesObject]
+) -> dict[str, KubernetesObject]:
     """Return the existing objects that applying `wanted_manifests` would change, whoever has made them."""
     names = list(wanted_manifests)
     for workload in workloads.among(wanted_manifests.values()):
@@ -184,7 +184,9 @@ def _fetch_objects_with_same_names(
         raise UserError(f"{cluster.file}: this Kubernetes cluster does not know LeaderWorkerSet: {remedy}") from None
 
 
-def _refuse_conflicts(cluster: ClusterSpec, existing_by_name: dict[str, Object], live: dict[str, Object]) -> None:
+def _refuse_conflicts(
+    cluster: ClusterSpec, existing_by_name: dict[str, KubernetesObject], live: dict[str, KubernetesObject]
+) -> None:
     """Refuse to take over somebody else's object, or to update an object that is being deleted."""
     for name in sorted(existing_by_name.keys() - live.keys()):
         owner_name = existing_by_name[name]["metadata"].get("labels", {}).get(_LEADER_WORKER_SET_NAME)
@@ -195,7 +197,9 @@ def _refuse_conflicts(cluster: ClusterSpec, existing_by_name: dict[str, Object],
             raise UserError(f"{name} is being deleted: try again when its pods have drained")
 
 
-def _check_with_api_server(kubectl: Kubectl, cluster: ClusterSpec, wanted_manifests: dict[str, Object]) -> None:
+def _check_with_api_server(
+    kubectl: Kubectl, cluster: ClusterSpec, wanted_manifests: dict[str, KubernetesObject]
+) -> None:
     """Print any warnings. Raise UserError if the API server refuses a manifest, or a mounted object is missing."""
     settings = cluster.kubernetes
     for line in manifests.advice(cluster):
@@ -235,7 +239,7 @@ def _find_autoscaled(kubectl: Kubectl) -> set[str]:
     return {f"{target['kind']}/{target['name']}" for target in targets}
 
 
-def _find_obstacles(wanted_manifests: dict[str, Object], live: dict[str, Object]) -> Iterator[str]:
+def _find_obstacles(wanted_manifests: dict[str, KubernetesObject], live: dict[str, KubernetesObject]) -> Iterator[str]:
     """Yield a phrase for each change that cannot be made replica by replica."""
     layouts = {
         service_of(workload.body): (workload.kind, workload.is_one_replica)
@@ -255,7 +259,11 @@ def _find_obstacles(wanted_manifests: dict[str, Object], live: dict[str, Object]
 
 
 def _plan_object_change(
-    manifest: Object, before: Object | None, after: Object, pods: list[Object], is_autoscaled: bool
+    manifest: KubernetesObject,
+    before: KubernetesObject | None,
+    after: KubernetesObject,
+    pods: list[KubernetesObject],
+    is_autoscaled: bool,
 ) -> ObjectChange:
     """Return an object's change, given its dry run `after`. It has no descriptions if nothing changes."""
     name = name_of(manifest)
@@ -281,7 +289,7 @@ def _plan_object_change(
     return ObjectChange(manifest, before, descriptions or update, replaces_pods, adds_replicas, is_autoscaled)
 
 
-def _order_steps(steps: list[ObjectChange], pods: list[Object]) -> list[ObjectChange]:
+def _order_steps(steps: list[ObjectChange], pods: list[KubernetesObject]) -> list[ObjectChange]:
     """Return a service's necessary steps, ordered so that no replica stops while another is not ready."""
     supporting_steps = [step for step in steps if step.descriptions and not step.is_workload]
     workload_steps = [step for step in steps if step.is_workload]
@@ -300,9 +308,9 @@ def _describe_pod_differences(old: Workload, new: Workload) -> str:
     return ", ".join(changed_keys) or "pod"
 
 
-def _settings(workload: Workload) -> Object:
+def _settings(workload: Workload) -> KubernetesObject:
     """Return the fields of a workload's pod and container, and its options by their keys in the cluster file."""
-    settings: Object = workload.leader_template["spec"] | workload.container
+    settings: KubernetesObject = workload.leader_template["spec"] | workload.container
     del settings["containers"]
     options: dict[str, list[str]] = {}
     key = "command"

@@ -15,7 +15,7 @@ from dspark.app.launcher.control import ClusterControl
 from dspark.app.launcher.kubernetes import location as kubernetes_location
 from dspark.app.launcher.kubernetes import manifests
 from dspark.app.launcher.kubernetes.kubectl import Kubectl
-from dspark.app.launcher.kubernetes.manifests import Object
+from dspark.app.launcher.kubernetes.manifests import KubernetesObject
 from dspark.app.launcher.kubernetes.objects import FILE_ANNOTATION, OBJECTS_ANNOTATION, read_annotation
 from dspark.app.launcher.kubernetes.plan import RolloutPlan
 from dspark.errors import UserError
@@ -57,7 +57,7 @@ class LocalRecord:
             return False
         return ClusterControl(self._folder).is_alive()
 
-    def expected_names(self, live: dict[str, Object]) -> list[str]:
+    def expected_names(self, live: dict[str, KubernetesObject]) -> list[str]:
         """Return the names of the objects that were last applied. Older releases kept them only in the record."""
         annotation = read_annotation(live, OBJECTS_ANNOTATION)
         return annotation.split() if annotation else list(self.read().get("objects", ()))
@@ -77,7 +77,7 @@ class LocalRecord:
         if state.is_locked(self._folder.lock_file) and not self.has_namesake():
             raise UserError(f"another command is changing {self._folder.name}: wait for it, or end it with Ctrl-C")
 
-    def refuse_other_file(self, file: Path, live: dict[str, Object]) -> None:
+    def refuse_other_file(self, file: Path, live: dict[str, KubernetesObject]) -> None:
         """Refuse a file that has no `name`, unless the cluster was launched from it. Many are called cluster.yaml."""
         record = self.read()
         # Prefer the annotation, as the record may be of an earlier cluster that another operator has stopped.

@@ -21,7 +21,7 @@ from time import monotonic, sleep
 
 from dspark.app.launcher.kubernetes import workloads
 from dspark.app.launcher.kubernetes.events import find_refusals
-from dspark.app.launcher.kubernetes.manifests import ROLLING_UPDATE, Object
+from dspark.app.launcher.kubernetes.manifests import ROLLING_UPDATE, KubernetesObject
 from dspark.app.launcher.kubernetes.objects import ClusterObjects
 from dspark.app.launcher.kubernetes.plan import ObjectChange, RolloutPlan
 from dspark.app.launcher.kubernetes.workloads import PodReplica, Workload
@@ -199,7 +199,7 @@ class RolloutProgress:
         self._failures: dict[str, str] = {}  # by replica, because the output vanishes with the pod
         self._refused_since_s: float | None = None
 
-    def check_refusals(self, refusals: Sequence[str], pods: list[Object]) -> None:
+    def check_refusals(self, refusals: Sequence[str], pods: list[KubernetesObject]) -> None:
         """Raise NotReadyError if Kubernetes keeps refusing to create a pod."""
         if not refusals or any(map(workloads.is_terminating, pods)):  # a draining pod still counts against a quota
             self._refused_since_s = None
@@ -257,11 +257,11 @@ class RolloutProgress:
                 raise NotReadyError(f"{replica.name} does not start, and was recreated {MAX_RESTARTS} times: {cause}")
 
 
-def _describe(pod: Object) -> str:
+def _describe(pod: KubernetesObject) -> str:
     return ": ".join(filter(None, [pod["metadata"]["name"], *workloads.pod_state(pod)]))
 
 
-def _restorable_annotations(old_object: Object) -> Object:
+def _restorable_annotations(old_object: KubernetesObject) -> KubernetesObject:
     """Return the patch that restores an object's annotations. `kubectl apply` notes there which fields it has set."""
     return {"/metadata/annotations": old_object["metadata"].get("annotations", {})}
 

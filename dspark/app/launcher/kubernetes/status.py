@@ -5,12 +5,12 @@ from typing import Any
 from dspark.app.launcher.cluster import ROUTER
 from dspark.app.launcher.kubernetes import workloads
 from dspark.app.launcher.kubernetes.events import find_refusals
-from dspark.app.launcher.kubernetes.manifests import Object, name_of
+from dspark.app.launcher.kubernetes.manifests import KubernetesObject, name_of
 from dspark.app.launcher.kubernetes.objects import ClusterObjects
 
 
 def describe(
-    objects: ClusterObjects, live: dict[str, Object], pods: list[Object], expected: list[str]
+    objects: ClusterObjects, live: dict[str, KubernetesObject], pods: list[KubernetesObject], expected: list[str]
 ) -> dict[str, Any]:
     """Return the status fields on a cluster's health.
 
@@ -34,7 +34,7 @@ def describe(
     }
 
 
-def describe_pod(pod: Object) -> dict[str, Any]:
+def describe_pod(pod: KubernetesObject) -> dict[str, Any]:
     pod_state, why = workloads.pod_state(pod)
     return {
         "state": pod_state,
@@ -46,7 +46,7 @@ def describe_pod(pod: Object) -> dict[str, Any]:
     }
 
 
-def _find_endpoint_url(cluster_name: str, live: dict[str, Object]) -> str:
+def _find_endpoint_url(cluster_name: str, live: dict[str, KubernetesObject]) -> str:
     """Return the URL of the router, or else of the only group of model servers, or "" if there are several."""
     all_services = [existing for existing in live.values() if existing["kind"] == "Service"]
     services = [service for service in all_services if service["spec"]["clusterIP"] != "None"]  # not headless

@@ -9,7 +9,7 @@ from collections import defaultdict
 from collections.abc import Iterable
 from dataclasses import dataclass
 
-from dspark.app.launcher.kubernetes.manifests import GROUP_INDEX, WORKER_INDEX, Object, name_of, service_of
+from dspark.app.launcher.kubernetes.manifests import GROUP_INDEX, WORKER_INDEX, KubernetesObject, name_of, service_of
 
 KINDS = ("StatefulSet", "LeaderWorkerSet", "Deployment")
 STAMP = "kubectl.kubernetes.io/restartedAt"
@@ -21,8 +21,8 @@ class PodReplica:
 
     name: str
     index: int
-    pods: list[Object]
-    outdated_pods: list[Object]
+    pods: list[KubernetesObject]
+    outdated_pods: list[KubernetesObject]
     is_ready: bool
 
 
@@ -30,7 +30,7 @@ class PodReplica:
 class Workload:
     """A manifest, or an object from the API server, with a kind in `KINDS`."""
 
-    body: Object
+    body: KubernetesObject
 
     @property
     def name(self) -> str:
@@ -41,8 +41,8 @@ class Workload:
         return str(self.body["kind"])
 
     @property
-    def spec(self) -> Object:
-        spec: Object = self.body["spec"]
+    def spec(self) -> KubernetesObject:
+        spec: KubernetesObject = self.body["spec"]
         return spec
 
     @property
@@ -51,16 +51,18 @@ class Workload:
         return "leaderWorkerTemplate" if self.kind == "LeaderWorkerSet" else "template"
 
     @property
-    def leader_template(self) -> Object:
+    def leader_template(self) -> KubernetesObject:
         """The template of each replica's first pod."""
         template_field = self.spec[self.template_key]
-        template: Object = template_field["leaderTemplate"] if self.kind == "LeaderWorkerSet" else template_field
+        template: KubernetesObject = (
+            template_field["leaderTemplate"] if self.kind == "LeaderWorkerSet" else template_field
+        )
         return template
 
     @property
-    def container(self) -> Object:
+    def container(self) -> KubernetesObject:
         """The container that runs dspark in `leader_template`."""
-        containers: list[Object] = self.leader_template["spec"]["containers"]
+        containers: list[KubernetesObject] = self.leader_template["spec"]["containers"]
         return next(container for container in containers if container["name"] == "dspark")
 
     @property
@@ -101,7 +103,7 @@ class Workload:
             stamped.leader_template["metadata"].setdefault("annotations", {})[STAMP] = stamp
         return stamped
 
-    def replicas(self, cluster_pods: Iterable[Object]) -> list[PodReplica]:
+    def replicas(self, cluster_pods: Iterable[KubernetesObject]) -> list[PodReplica]:
         """Return its replicas that have any pod, ordered by their index."""
         pods_by_replica = defaultdict(list)
         for pod in filter(self._owns, cluster_pods):
@@ -113,15 +115,15 @@ class Workload:
             replicas.append(PodReplica(name, index, pods, outdated_pods, are_ready))
         return replicas
 
-    def is_ready(self, cluster_pods: Iterable[Object]) -> bool:
+    def is_ready(self, cluster_pods: Iterable[KubernetesObject]) -> bool:
         """Return whether it has as many ready replicas as it should."""
         return sum(replica.is_ready for replica in self.replicas(cluster_pods)) >= self.replica_count
 
-    def lacks_pods(self, cluster_pods: Iterable[Object]) -> bool:
+    def lacks_pods(self, cluster_pods: Iterable[KubernetesObject]) -> bool:
         """Return whether any of its pods does not even exist."""
         return sum(map(self._owns, cluster_pods)) < self.replica_count * self.pods_per_replica
 
-    def _owns(self, pod: Object) -> bool:
+    def _owns(self, pod: KubernetesObject) -> bool:
         labels = pod["metadata"]["labels"]
         if self.kind == "LeaderWorkerSet":
             return GROUP_INDEX in labels and service_of(pod) == service_of(self.body)
@@ -129,7 +131,7 @@ class Workload:
             return False
         return bool(self.spec["selector"]["matchLabels"].items() <= labels.items())
 
-    def _find_replica_index_and_name(self, pod: Object) -> tuple[int, str]:
+    def _find_replica_index_and_name(self, pod: KubernetesObject) -> tuple[int, str]:
         name = self.body["metadata"]["name"]
         pod_name = pod["metadata"]["name"]
         if self.kind == "Deployment":
@@ -140,30 +142,30 @@ class Workload:
         return int(index), f"{name}-{index}"
 
 
-def among(objects: Iterable[Object]) -> list[Workload]:
+def among(objects: Iterable[KubernetesObject]) -> list[Workload]:
     """Return the objects that are workloads."""
     return [Workload(body) for body in objects if body["kind"] in KINDS]
 
 
-def has_stamp(pod: Object) -> bool:
+def has_stamp(pod: KubernetesObject) -> bool:
     """Return whether rollouts stamp a pod. A LeaderWorkerSet replaces its other ranks together with their leader."""
     return bool(pod["metadata"]["labels"].get(WORKER_INDEX, "0") == "0")
 
 
-def is_terminating(pod: Object) -> bool:
+def is_terminating(pod: KubernetesObject) -> bool:
     return "deletionTimestamp" in pod["metadata"]
 
 
-def is_ready(pod: Object) -> bool:
+def is_ready(pod: KubernetesObject) -> bool:
     """Return whether Services send requests to a pod. On a lost node, its containers would still claim to be ready."""
     return _condition(pod, "Ready").get("status") == "True" and not is_terminating(pod)
 
 
-def restart_count(pod: Object) -> int:
+def restart_count(pod: KubernetesObject) -> int:
     return sum(container["restartCount"] for container in _container_statuses(pod))
 
 
-def pod_state(pod: Object) -> tuple[str, str]:
+def pod_state(pod: KubernetesObject) -> tuple[str, str]:
     """Return a pod's state, and Kubernetes' explanation, if any."""
     if is_terminating(pod):
         return "draining", last_failure([pod])  # a LeaderWorkerSet deletes a pod as soon as it has crashed
@@ -179,7 +181,7 @@ def pod_state(pod: Object) -> tuple[str, str]:
     return scheduling.get("reason", "not ready"), scheduling.get("message", "")
 
 
-def last_failure(pods: Iterable[Object]) -> str:
+def last_failure(pods: Iterable[KubernetesObject]) -> str:
     """Return the last output of the container that failed first, or "" if none has. Later failures are its effects."""
     containers = [container for pod in pods for container in _container_statuses(pod)]
     # Prefer a container that has restarted, because a container that has only ended may have been deleted.
@@ -193,14 +195,14 @@ def last_failure(pods: Iterable[Object]) -> str:
     return ""
 
 
-def _container_statuses(pod: Object) -> list[Object]:
+def _container_statuses(pod: KubernetesObject) -> list[KubernetesObject]:
     return [*pod["status"].get("initContainerStatuses", ()), *pod["status"].get("containerStatuses", ())]
 
 
-def _condition(pod: Object, kind: str) -> Object:
+def _condition(pod: KubernetesObject, kind: str) -> KubernetesObject:
     return next((condition for condition in pod["status"].get("conditions", ()) if condition["type"] == kind), {})
 
 
-def _stamp_of(pod_or_template: Object) -> str | None:
+def _stamp_of(pod_or_template: KubernetesObject) -> str | None:
     annotations: dict[str, str] = pod_or_template["metadata"].get("annotations", {})
     return annotations.get(STAMP)

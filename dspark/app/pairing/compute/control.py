@@ -40,7 +40,7 @@ from dspark.models.engines.engine import KvCacheDtypeName, QuantizationName
 from dspark.parallel import paired
 from dspark.parallel.connection import DECODE_ERRORS
 from dspark.parallel.group import RankGroup
-from dspark_proto.join.fields import shown
+from dspark_proto.join.fields import sanitize_text
 
 SHARE_PARTS = 16
 """A rank's shard is counted in *parts* of 1/16 of the model. Coarse parts give similar machines equal shards."""
@@ -235,7 +235,7 @@ class ControlChannel:
         local_release = f"{__version__} (arithmetic {arithmetic.ALL_VERSIONS})"
         self.send(Release(local_release))
         remote_release = self.receive(Release).name
-        remote_version = shown(remote_release.partition(" ")[0])  # `shown` makes untrusted text safe to print
+        remote_version = sanitize_text(remote_release.partition(" ")[0])
         if remote_version != __version__:
             raise StoppedError(f"the machines run dspark {__version__} and {remote_version}: install the same on both")
         if remote_release != local_release:
@@ -262,9 +262,10 @@ class ControlChannel:
         try:
             message = _DECODER.decode(self._read(length))
         except DECODE_ERRORS as error:
-            raise StoppedError(shown(f"the other machine sent a bad message: {error}")) from None
+            raise StoppedError(sanitize_text(f"the other machine sent a bad message: {error}")) from None
         if isinstance(message, Stop):
-            raise StoppedError(shown(message.reason).strip() or "the other machine has stopped without a reason")
+            reason = sanitize_text(message.reason).strip()
+            raise StoppedError(reason or "the other machine has stopped without a reason")
         if not isinstance(message, kinds):
             raise StoppedError(f"the other machine sent an unexpected {type(message).__name__}")
         return message

@@ -200,12 +200,12 @@ class LayoutPolicy:
         offers: Mapping[bytes, ComputeOffer],
         running: Collection[Hashable] = (),
         *,
-        awaits: bool = False,
+        expects_guest: bool = False,
     ) -> LayoutStep:
         """Return the next step. `running` has the ids of the requests that run or wait.
 
         `offers` has the connected guests, by key.
-        With `awaits`, a further guest is expected soon, so the choice of a layout is delayed by up to `GATHERING_S`.
+        With `expects_guest`, a further guest is due soon, so the choice of a layout waits for up to `GATHERING_S`.
         """
         self._backoffs.note_links({key: offer.link for key, offer in offers.items()})
         has_request_finished = self._pause_gate.note_requests(now_s, frozenset(running))
@@ -218,7 +218,7 @@ class LayoutPolicy:
         is_steady = self._change is None and not is_ending
         if is_steady and (step := self._decide_trial(now_s) or self._decide_measurement(now_s)):
             return step
-        if self._is_choice_due and not (awaits and now_s < self._measured_at_s + GATHERING_S):
+        if self._is_choice_due and not (expects_guest and now_s < self._measured_at_s + GATHERING_S):
             self._choose_layout(now_s)
         if self._dismissals:
             return self._dismissals.popleft()
@@ -269,7 +269,7 @@ class LayoutPolicy:
             self.on_host_failed(now_s, f"{machine.name} cannot fetch another part of the model: {reason}")
             return
         # A smaller part may still fit: a pipeline stage stores only its layers, while a rank stores the whole model.
-        self.machines[key] = self._make_planner().after_refusal(machine, layout, reason)
+        self.machines[key] = self._make_planner().lower_disk_estimate(machine, layout, reason)
         self._refusals[key] = reason
         self._schedule_layout_choice()
 
@@ -328,14 +328,14 @@ class LayoutPolicy:
         else:
             for blamed_key in _list_guest_keys(layout) if key is None else [key]:
                 self._failed_loads[blamed_key, type(layout)] += 1
-        self._lose(now_s, layout, key, reason)
+        self._drop_lost_group(now_s, layout, key, reason)
 
     # Events of the current layout.
 
     def on_lost(self, now_s: float, key: bytes | None, reason: str) -> None:
         """Record that the group has ended. `key` is the guest at fault. If it is None, all guests are dismissed."""
         if self._split is not None:
-            self._lose(now_s, self._split.layout, key, reason)
+            self._drop_lost_group(now_s, self._split.layout, key, reason)
 
     def on_real_speeds(self, speeds: Sequence[float] | None) -> bool:
         """Record each guest's speed relative to the host, and return whether the layout will be rebalanced.
@@ -484,7 +484,7 @@ class LayoutPolicy:
 
     # Dismissing.
 
-    def _lose(self, now_s: float, layout: Layout, key: bytes | None, reason: str) -> None:
+    def _drop_lost_group(self, now_s: float, layout: Layout, key: bytes | None, reason: str) -> None:
         """Drop a group that has failed, and dismiss the guest `key` that is at fault, or all guests for None."""
         for lost_key in _list_guest_keys(layout) if key is None else [key]:
             if lost_key not in self._departures:

@@ -58,7 +58,9 @@ class StartupGuestSearch:
                 negotiations.watch()
                 absent_guests = [guest for guest in self._host.guests if guest.address is None]
                 is_guest_expected = any(COMPUTE in guest.last_services for guest in absent_guests)
-                match step := policy.decide(time.monotonic(), negotiations.list_offers(), awaits=is_guest_expected):
+                match step := policy.decide(
+                    time.monotonic(), negotiations.list_offers(), expects_guest=is_guest_expected
+                ):
                     case steps.FetchStep(layout):  # the running server negotiates again, and starts the downloads
                         negotiations.close("the server is still preparing the model")
                         return layout

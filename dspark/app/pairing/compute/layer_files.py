@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from dspark.app.pairing import task_files
 from dspark.errors import UserError
-from dspark.hub.partial_model import places_in
+from dspark.hub.partial_model import tensor_byte_ranges
 from dspark.models.config import DecoderConfig
 from dspark.models.engines.layer_ranges import find_layer
 from dspark.models.files import tensor_names
@@ -20,7 +20,7 @@ from dspark.models.files.gguf_config import ROPE_TENSORS
 from dspark.models.files.gguf_source import find_block
 from dspark.models.files.ngram_table import GGUF_SCALE, GGUF_TABLE
 from dspark.models.files.target_source import TargetSource
-from dspark_proto.join.fields import shown
+from dspark_proto.join.fields import sanitize_text
 from dspark_proto.join.task import BLOCK_BYTES, WEIGHTS, Task, TaskFile
 
 _TOO_LARGE_MESSAGE = "the model's files exceed what a link can transfer: use --nnodes instead"
@@ -42,7 +42,7 @@ class LayerFiles:
     """The hashed files of a target. The constructor may read all of them. The methods raise UserError or OSError."""
 
     def __init__(self, source: TargetSource) -> None:
-        self._name = shown(source.name)
+        self._name = sanitize_text(source.name)
         self._config = source.config
         self._spans: dict[Path, list[_Span]] = {}
         try:
@@ -90,7 +90,7 @@ def _find_spans(path: Path, config: DecoderConfig) -> Iterator[_Span]:
     """Yield the span of a weight file's header, and then a span for each run of tensors of the same layer."""
     tensors = [
         _Span(_find_tensor_layer(name, config), offset, offset + size)
-        for name, (offset, size) in places_in(path).items()
+        for name, (offset, size) in tensor_byte_ranges(path).items()
     ]
     tensors.sort(key=lambda tensor: (tensor.start, tensor.stop, tensor.layer))
     yield _Span(_EVERY_STAGE, 0, tensors[0].start if tensors else path.stat().st_size)

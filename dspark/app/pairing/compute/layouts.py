@@ -260,7 +260,7 @@ class LayoutPlanner:
         layers = layout.layers[[guest.key for guest in layout.guests].index(machine.key)]
         return sum(self.sizes.costs.layers[index].file_bytes for index in layers)
 
-    def after_refusal(self, machine: MeasuredGuest, layout: Layout, reason: str = "") -> MeasuredGuest:
+    def lower_disk_estimate(self, machine: MeasuredGuest, layout: Layout, reason: str = "") -> MeasuredGuest:
         """Return a copy of `machine` with less disk space than the part of `layout` that it has refused."""
         disk_bytes = min(machine.disk_bytes, self.count_file_bytes(machine, layout)) - 1
         return replace(machine, disk_bytes=disk_bytes, disk_note=f"it has refused a part, because {reason}")

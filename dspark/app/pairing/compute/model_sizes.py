@@ -37,7 +37,7 @@ class LayoutObstacles(NamedTuple):
     stages: str | None
 
     @property
-    def of_all(self) -> str | None:
+    def reason_against_any_split(self) -> str | None:
         """Why no guest can compute at all, or None if some layout is possible."""
         if self.ranks is None or self.stages is None:
             return None

@@ -17,7 +17,7 @@ from dspark.app.pairing.compute import control, probes, tls
 from dspark.app.pairing.network.host import GuestState, PairingHost
 from dspark.app.pairing.offering import TaskPublisher
 from dspark.errors import UserError
-from dspark_proto.join.fields import shown
+from dspark_proto.join.fields import sanitize_text
 from dspark_proto.join.messages import COMPUTE, encode
 from dspark_proto.join.task import Task
 from dspark_proto.transports.tls_identity import TlsIdentity
@@ -153,7 +153,7 @@ class GuestNegotiation:
         self.check()
         if self._refusal is not None and self._refusal.task_number == self._task_number:
             self._task_number = None
-            raise TaskRefusedError(shown(self._refusal.reason))
+            raise TaskRefusedError(sanitize_text(self._refusal.reason))
         if self._fetched_task_number == self._task_number:
             return True
         deadline_s = self._guests.ranks.load_deadline_s

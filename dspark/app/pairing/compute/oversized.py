@@ -84,7 +84,7 @@ def wait_for_guests(
     Return None if the target fits this machine, if no guest can come to compute, or if a lender comes first.
     """
     obstacles = find_obstacles(engine, joining.compute, has_image_encoder=has_image_encoder)
-    if obstacles.of_all:
+    if obstacles.reason_against_any_split:
         return None
     footprint = engine.footprint()
     needed_bytes = spread.needed_bytes(footprint, request)
@@ -103,7 +103,7 @@ def wait_for_guests(
         )
         say(f"warning: the model cannot have pipeline stages, because {reason}: free some memory, and start it again")
         obstacles = obstacles._replace(stages=reason)
-        if obstacles.of_all:
+        if obstacles.reason_against_any_split:
             return None
 
     say(

@@ -162,7 +162,7 @@ def _prepare_reference_product(threads: int) -> Callable[[], object]:
     values = np.sin(np.arange(VERIFIED_TOKENS * _MATRIX_WIDTH, dtype=np.float32)).reshape(VERIFIED_TOKENS, -1)
     names = [str(number) for number in range(_MATRIX_COUNT)]
     panels = Panels(dict.fromkeys(names, make_probe_weights(_MATRIX_WIDTH, _MATRIX_WIDTH)))
-    matrices = itertools.cycle([panels.matrix(name, narrow=True) for name in names])
+    matrices = itertools.cycle([panels.matrix(name, int8_activations=True) for name in names])
     return lambda: panels.product(next(matrices), values, threads)
 
 

@@ -30,7 +30,7 @@ from dspark.hub import download
 from dspark.models.engines.packed.engine import PackedEngine
 from dspark.startup import memory
 from dspark.startup.memory_use import GIB
-from dspark_proto.join.fields import JoinError, shown
+from dspark_proto.join.fields import JoinError, sanitize_text
 from dspark_proto.join.messages import Open, decode
 from dspark_proto.join.task import Task
 from dspark_proto.transports.tls_identity import TlsIdentity
@@ -132,7 +132,7 @@ class ComputeService:
             except (UserError, OSError, JoinError) as error:
                 channel.stop(str(error))
                 if not self._is_closed and channel not in self._departing_channels:
-                    say(f"not computing, because {shown(str(error))}")
+                    say(f"not computing, because {sanitize_text(str(error))}")
             finally:
                 self.is_rank_running = False
 
@@ -239,7 +239,7 @@ class _Downloads:
         except (UserError, OSError) as error:
             if self._latest_task is not None:
                 mark_part(self._latest_task.folder, None)
-            say(f"its part of the model cannot be fetched, because {shown(str(error))}")
+            say(f"its part of the model cannot be fetched, because {sanitize_text(str(error))}")
             channel.send(control.Refused(task.number, str(error)))
             return
         if self._latest_task.is_complete:

@@ -7,7 +7,7 @@ import math
 from collections.abc import Mapping
 
 from dspark.app.pairing.network.link import PairedLink
-from dspark_proto.join.fields import shown
+from dspark_proto.join.fields import sanitize_text
 from dspark_proto.join.messages import Unused
 from dspark_proto.join.task import Task
 
@@ -35,7 +35,7 @@ class GuestTasks:
     def tell_unused(self, key: bytes, reason: str) -> None:
         """Tell a connected guest why the verifier does not use its worker."""
         if key in self._links:
-            self._links[key].session.tell(Unused(reason=shown(reason)))
+            self._links[key].session.tell(Unused(reason=sanitize_text(reason)))
 
     def send(self, key: bytes) -> None:
         """Send a guest its task, if there is one and the guest is connected."""

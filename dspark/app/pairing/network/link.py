@@ -262,7 +262,7 @@ class _Pipe(asyncio.BufferedProtocol):
 
     def _return_credit(self) -> None:
         if self.is_open and not self._is_writing_paused:
-            self._session.passed_on(self._stream, self.uncredited_bytes)
+            self._session.record_consumed(self._stream, self.uncredited_bytes)
             self.uncredited_bytes = 0
 
     def connection_lost(self, exc: Exception | None) -> None:

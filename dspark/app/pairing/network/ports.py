@@ -127,7 +127,7 @@ class InvitationPort:
             return None
         if self.pending_guest is not None:
             return f"{self.pending_guest.name} has used it, and has not reached port {self._address.port}"
-        return "its tries are used up" if self._invitation.is_worn else "it is ten minutes old"
+        return "its tries are used up" if self._invitation.is_used_up else "it is ten minutes old"
 
     def close(self) -> None:
         self._invitation.tries = 0  # this also invalidates the code for exchanges that are under way

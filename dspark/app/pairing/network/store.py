@@ -90,7 +90,7 @@ class Pairing(BaseModel):
     def describe_last_seen(self) -> str:
         return f"last seen {self.seen.astimezone():%Y-%m-%d %H:%M}" if self.seen else "not seen by this version"
 
-    def is_namesake(self, other: Pairing) -> bool:
+    def may_be_same_machine(self, other: Pairing) -> bool:
         """Return whether `other` may be the same machine with a new key, as `laptop-2` may be for `laptop`."""
         possible_names = [
             {pairing.name, re.sub(r"-([2-9]|[1-9][0-9]+)$", "", pairing.name)} for pairing in (self, other)

@@ -6,8 +6,8 @@ fills the host copies of those buffers. They hold two tables:
 - *context rows*, one for each committed token whose taps (the target's hidden states) are not yet in the KV cache;
 - *records*, one for each request of the round, with its slot, its context length and its latest tokens.
 
-Between rounds, the worker calls `add_taps`. In a round it calls `stage`, `upload` and `first`, and then `next` for each
-further draft. A round therefore needs only one copy to the GPU.
+Between rounds, the worker calls `add_taps`. In a round it calls `stage`, `upload` and `predict_first`, and then
+`predict_next` for each further draft. A round therefore needs only one copy to the GPU.
 """
 
 from collections.abc import Sequence
@@ -49,11 +49,11 @@ class DeviceBlockDrafter(BlockSlots):
     def __init__(self, steps: BlockSteps, draft_ids: NDArray[np.int32], length: int) -> None:
         super().__init__(draft_ids, slots=steps.padding_slot, favours_repetition=steps.searched_tokens > 0)
         self.buffers = steps.buffers
-        self.first = steps.first
-        self.next = steps.next
-        self.eager_because = steps.eager_because
+        self.predict_first = steps.predict_first
+        self.predict_next = steps.predict_next
+        self.eager_reason = steps.eager_reason
         self._steps = steps
-        self._window_tokens = steps.unsharded_sizes.tail
+        self._window_tokens = steps.unsharded_sizes.sliding_window
         """The sliding window of the drafter's attention, or None if it attends to its whole context."""
         if self._window_tokens and self._window_tokens <= SHORTEST_SPAN:
             # Attention then costs the same at every context length.
@@ -65,9 +65,9 @@ class DeviceBlockDrafter(BlockSlots):
         self._taps = self._rows[:, ROW_TAPS:].view(np.uint16)[:, : steps.unsharded_sizes.tap_width]
 
     @torch.inference_mode()
-    def move(self, slot: int, start: int) -> None:
+    def slide_window(self, slot: int, start: int) -> None:
         """Empty the slot, and begin its new context at position `start`. Its pending rows become padding."""
-        super().move(slot, start)
+        super().slide_window(slot, start)
         slots = self._rows[: self._pending_rows, ROW_SLOT]
         slots[slots == slot] = self._steps.padding_slot
         self._steps.clear(slot)

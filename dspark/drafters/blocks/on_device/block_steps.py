@@ -1,8 +1,8 @@
 """The GPU side of a block drafter, which computes all draft positions of a request (a block) in one forward pass.
 
-`first` writes the target's new hidden states (taps) into the KV cache, runs that pass, and gives the logits of the
-first draft. `next` gives the logits of each further draft, for which only the small heads run. Both add a logit bonus
-for the token that prompt lookup finds, by the rules of `blocks.drafter`.
+`predict_first` writes the target's new hidden states (taps) into the KV cache, runs that pass, and gives the logits of
+the first draft. `predict_next` gives the logits of each further draft, for which only the small heads run. Both add a
+logit bonus for the token that prompt lookup finds, by the rules of `blocks.drafter`.
 
 Both work on the whole batch in fixed `RoundBuffers`, so they can be captured as CUDA graphs. `block_drafter` fills
 those buffers with one *record* per request, and one *context row* per newly committed token.
@@ -54,7 +54,7 @@ class BlockSteps:
     `searched_tokens` of each text, so 0 turns its bonus off.
     """
 
-    eager_because: str | None = None
+    eager_reason: str | None = None
     """Why the steps must run without CUDA graphs, or None if they can be captured."""
 
     def __init__(
@@ -105,7 +105,7 @@ class BlockSteps:
         rows = self.buffers.rows[:count]
         self._write(rows, rows[:, ROW_SLOT])
 
-    def first(self, shape: GpuRoundShape) -> None:
+    def predict_first(self, shape: GpuRoundShape) -> None:
         """Write the round's context rows into the KV cache, run the forward pass, and predict the first draft."""
         network = self._network
         _, records = self.buffers.records(shape.batch)
@@ -123,7 +123,7 @@ class BlockSteps:
         anchors = records[:, ANCHOR]
         self._predict(shape, base_logits[:, 0], hidden[:, 0], anchors, state=None, recent_tokens=recent_tokens)
 
-    def next(self, shape: GpuRoundShape) -> None:
+    def predict_next(self, shape: GpuRoundShape) -> None:
         """Predict the draft at `buffers.position`, from the saved pass and the tokens that were just sampled."""
         saved = {name: rows[: shape.batch] for name, rows in self._saved.items()}
         base, hidden = (saved[name].index_select(1, self.buffers.position)[:, 0] for name in ("base", "hidden"))
@@ -158,7 +158,7 @@ class BlockSteps:
         """
         buffers = self.buffers
         _, records = self.buffers.records(shape.batch)
-        logits, state = self._network.steer(base_logits, hidden, previous_tokens, state)
+        logits, state = self._network.condition_on_previous(base_logits, hidden, previous_tokens, state)
         if state is not None:
             self._save("state", state)
         self._save("recent", recent_tokens)

@@ -16,7 +16,7 @@ from torch import Tensor
 from dspark.drafters.blocks.on_device.block_steps import BlockSteps
 from dspark.drafters.kind import GpuRoundShape
 from dspark.parallel.group import RankGroup
-from dspark.sampling.device_rows import best_places
+from dspark.sampling.device_rows import top_k_places
 from dspark.sampling.target_shards import VocabularyShards
 
 
@@ -31,7 +31,7 @@ class _Plan(Struct, array_like=True):
 class ShardedSteps(BlockSteps):
     """The `BlockSteps` of one rank in a group. An exception within a step ends the group."""
 
-    eager_because = "the drafter is split over ranks, whose sums a graph would hide from the group's deadline"
+    eager_reason = "the drafter is split over ranks, whose sums a graph would hide from the group's deadline"
 
     def __init__(self, group: RankGroup, *arguments: Any) -> None:
         super().__init__(*arguments)
@@ -57,10 +57,10 @@ class ShardedSteps(BlockSteps):
     def write(self, count: int) -> None:
         self._run_on_all_ranks(_Plan("write", (count,)))
 
-    def first(self, shape: GpuRoundShape) -> None:
+    def predict_first(self, shape: GpuRoundShape) -> None:
         self._run_on_all_ranks(_Plan("first", tuple(shape)))
 
-    def next(self, shape: GpuRoundShape) -> None:
+    def predict_next(self, shape: GpuRoundShape) -> None:
         self._run_on_all_ranks(_Plan("next", tuple(shape)))
 
     def _run_on_all_ranks(self, plan: _Plan) -> None:
@@ -69,7 +69,7 @@ class ShardedSteps(BlockSteps):
 
     def _run(self, plan: _Plan) -> None:
         if plan.step == "first":
-            super().first(GpuRoundShape(*plan.integer_arguments))
+            super().predict_first(GpuRoundShape(*plan.integer_arguments))
         elif plan.step == "next":
             shape = GpuRoundShape(*plan.integer_arguments)
             buffers = self.buffers
@@ -77,7 +77,7 @@ class ShardedSteps(BlockSteps):
             position_and_tokens = self._all_gather(torch.cat([buffers.position, buffers.previous]).float())[0]
             buffers.position.copy_(position_and_tokens[:1])
             buffers.previous.copy_(position_and_tokens[1:])
-            super().next(shape)
+            super().predict_next(shape)
         else:
             getattr(super(), plan.step)(*plan.integer_arguments)
 
@@ -95,7 +95,7 @@ class ShardedSteps(BlockSteps):
             return self._group.sum_tensor(full_logits)
         # Top-k would drop a NaN, so it becomes +inf, which makes the leader refuse the row.
         logits = logits.nan_to_num(torch.inf, torch.inf, -torch.inf)
-        logit_indices = best_places(logits, top_k)
+        logit_indices = top_k_places(logits, top_k)
         local_top_k = torch.stack([(logit_indices + self._local_ids.start).float(), logits.gather(1, logit_indices)])
         ids, values = self._all_gather(local_top_k).permute(1, 2, 0, 3).flatten(2)
         return logits.new_full((shape.batch, vocab_size), -torch.inf).scatter_(1, ids.long(), values)

@@ -52,7 +52,7 @@ class TorchBlockNetwork[Memory](ABC):
         """Apply the LM head to `hidden` [..., d]. The result does not depend on any sampled draft."""
 
     @abstractmethod
-    def steer(
+    def condition_on_previous(
         self, base: Tensor, hidden: Tensor, previous: Tensor, state: Tensor | None
     ) -> tuple[Tensor, Tensor | None]:
         """Condition one position's `base` logits on the `previous` tokens, as a Markov head's bigram bias does.
@@ -86,7 +86,7 @@ class TorchBlockNetwork[Memory](ABC):
         # A recurrent head's state is recomputed from the anchor on, instead of stored. These matmuls are tiny.
         for row in range(last):
             state = self.state_after(hidden[None, row], tokens[None, row], state)
-        logits, _ = self.steer(base[None, last], hidden[None, last], tokens[None, last], state)
+        logits, _ = self.condition_on_previous(base[None, last], hidden[None, last], tokens[None, last], state)
         return logits[0].to("cpu", torch.float32, copy=True).numpy()  # The caller writes to the copy.
 
     @torch.inference_mode()
@@ -110,7 +110,7 @@ class HostContexts:
         end = first + len(taps)
         if first == 0:
             network.clear(self._memory, slot)
-        taps = taps[-(network.config.tail or len(taps)) :]  # Only the sliding window, if any, is stored.
+        taps = taps[-(network.config.sliding_window or len(taps)) :]  # Only the sliding window, if any, is stored.
         if isinstance(taps, np.ndarray):  # `astype` copies, because torch needs writable memory.
             taps = torch.from_numpy(taps.astype(np.int16)).view(torch.bfloat16)
         positions = torch.arange(end - len(taps), end, device=network.device)

@@ -128,7 +128,7 @@ class DrafterNetwork(TorchBlockNetwork[ContextMemory]):
         positions = ends[:, None] + torch.arange(c.block_rows, device=self.device)
         return self.backbone(ids, positions, SlotAttention(memory, slots, ends, span))[:, c.first_row :]
 
-    def steer(
+    def condition_on_previous(
         self, base: Tensor, hidden: Tensor, previous: Tensor, state: Tensor | None
     ) -> tuple[Tensor, Tensor | None]:
         if self.config.selector:

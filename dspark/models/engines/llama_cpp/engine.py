@@ -240,7 +240,8 @@ class LlamaCppEngine(ModelEngine):
             sizes.gemma,
             max_context=facts.max_context,
             # A lookup table on disk makes a pass slower for a token whose row has not been read before.
-            even_passes=not file.optional(f"{architecture}.expert_count", 0) and not offload.lazy_bytes(self),
+            has_constant_pass_time=not file.optional(f"{architecture}.expert_count", 0)
+            and not offload.lazy_bytes(self),
             needs_warmup=bool(self.options.rpc),  # llama.cpp asks its servers about each new shape of a tensor
             position_bytes=facts.position_bytes,
             slot_bytes=slot_bytes,

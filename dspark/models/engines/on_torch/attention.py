@@ -14,7 +14,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from dspark.models.engines.on_torch.batched_attention import BatchedAttention, blocks_of
+from dspark.models.engines.on_torch.batched_attention import BatchedAttention, group_into_batches
 from dspark.models.engines.on_torch.kv_cache import KVCache
 from dspark.models.engines.on_torch.ragged_attention import RaggedAttention
 from dspark.models.engines.on_torch.split_keys import SplitAttentionMetadata
@@ -85,7 +85,7 @@ class DeviceInputs(NamedTuple):
     ids: Tensor
     positions: Tensor
     attention: Attention
-    places: Tensor
+    new_indices: Tensor
     """The index of every token after the reordering."""
     logit_indices: Tensor
     """The new index of each token that needs logits."""
@@ -104,12 +104,12 @@ def lay_out(
     `logit_rows` are the indices of the tokens that need logits, or None for all. `extra_arrays` join the upload.
     """
     for segment in segments:
-        if segment.slot in cache.spoiled:  # its stale entries may be NaN, which no mask hides
+        if segment.slot in cache.slots_with_nan:  # its stale entries may be NaN, which no mask hides
             cache.clear(segment.slot, slice(segment.start, None))
-            cache.spoiled.remove(segment.slot)
+            cache.slots_with_nan.remove(segment.slot)
 
     uses_flash_decoding = not cache.split_keys.unused_because
-    batches = blocks_of(segments, padded=not uses_flash_decoding)
+    batches = group_into_batches(segments, padded=not uses_flash_decoding)
     segment_offsets = np.cumsum([0, *(len(segment.tokens) for segment in segments)])
     order = np.concatenate(
         [np.arange(segment_offsets[n], segment_offsets[n + 1]) for batch in batches for n in batch.segments]
@@ -140,7 +140,7 @@ def lay_out(
             attentions.append((rows, RaggedAttention(cache, [segments[batch.segments[0]]])))
         else:
             padded_attention = BatchedAttention(
-                cache, *coordinates, batch.span, columns=columns[rows], width=batch.width, read_slots=batch.among
+                cache, *coordinates, batch.span, columns=columns[rows], width=batch.width, read_slots=batch.slots
             )
             attentions.append((rows, padded_attention))
     uploaded_extras = uploaded_tables[len(offsets_by_batch) :]

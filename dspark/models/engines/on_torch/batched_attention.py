@@ -110,28 +110,28 @@ class BatchedAttention:
 class AttentionBatch:
     """The segments that attend in one call, by their indices.
 
-    The call covers the slots `among`, with `width` tokens and `span` KV positions each.
+    The call covers `slots`, with `width` tokens and `span` KV positions each.
     """
 
     segments: tuple[int, ...]
-    among: range
+    slots: range
     width: int
     span: int
 
     @property
     def cost(self) -> int:
         """The estimated cost of the call, in KV positions read."""
-        return CALL_COST_POSITIONS + len(self.among) * -(-self.width // TILE_TOKENS) * self.span
+        return CALL_COST_POSITIONS + len(self.slots) * -(-self.width // TILE_TOKENS) * self.span
 
     def joined(self, later: AttentionBatch) -> AttentionBatch:
         """Return the batch that covers this batch and `later`, whose slots come after this batch's slots."""
-        among = range(self.among.start, later.among.stop)
+        slots = range(self.slots.start, later.slots.stop)
         return AttentionBatch(
-            self.segments + later.segments, among, max(self.width, later.width), max(self.span, later.span)
+            self.segments + later.segments, slots, max(self.width, later.width), max(self.span, later.span)
         )
 
 
-def blocks_of(segments: Sequence[Segment], *, padded: bool = True) -> list[AttentionBatch]:
+def group_into_batches(segments: Sequence[Segment], *, padded: bool = True) -> list[AttentionBatch]:
     """Group the segments into one call for decoding and one for prefill, or more if padding costs more than a call."""
     decode_batches: list[AttentionBatch] = []
     prefill_batches: list[AttentionBatch] = []
@@ -140,7 +140,7 @@ def blocks_of(segments: Sequence[Segment], *, padded: bool = True) -> list[Atten
         slots = range(segment.slot, segment.slot + 1)
         segment_batch = AttentionBatch((segment_index,), slots, width, segment.start + width)
         batches = decode_batches if width <= MAX_DECODE_TOKENS else prefill_batches
-        needs_new_batch = not batches or segment.slot in batches[-1].among
+        needs_new_batch = not batches or segment.slot in batches[-1].slots
         if needs_new_batch or (
             padded and batches[-1].joined(segment_batch).cost > batches[-1].cost + segment_batch.cost
         ):

@@ -46,7 +46,7 @@ class NetworkResult:
 
     `logits` [tokens, vocab] and `hidden` [tokens, hidden] cover the tokens whose logits were requested. `taps` is [all
     tokens, tap layers * hidden] in bf16. On a GPU, `finite` says whether all hidden states are finite. If they are not,
-    the caller adds the slots to `KVCache.spoiled`.
+    the caller adds the slots to `KVCache.slots_with_nan`.
     """
 
     logits: Tensor
@@ -176,11 +176,11 @@ class TargetModel:
         """Return the last hidden states, the taps, and whether all are finite. `lay_out`'s reordering is undone."""
         inputs = lay_out(cache, segments, logit_rows, self.staging, recurrence.tables if recurrence else ())
         if recurrence:
-            recurrence.place(inputs.extra_arrays, inputs.places)
+            recurrence.place(inputs.extra_arrays, inputs.new_indices)
         x, taps = self.run_layers(inputs.ids, inputs.positions, inputs.attention, tap_layers, recurrence)
         output_states = x[inputs.logit_indices]
         if taps is not None:
-            taps = taps[inputs.places]
+            taps = taps[inputs.new_indices]
         return output_states, taps, x.isfinite().all()
 
     def _run_hyper_connections(
@@ -253,7 +253,7 @@ class TargetModel:
         return x, torch.cat(taps, dim=-1) if taps else None
 
     def _embed_tokens(self, ids: Tensor) -> Tensor:
-        if self._share is None or (local_ids := self._share.embedded) is None:
+        if self._share is None or (local_ids := self._share.embedding_rows) is None:
             return self.embed[ids]
         clamped_ids = ids.clamp(local_ids.start, local_ids.stop - 1)
         local_rows = self.embed[clamped_ids - local_ids.start].masked_fill_((clamped_ids != ids)[:, None], 0)

@@ -19,8 +19,8 @@ from dspark.models.segments import DeviceLogits, Logits, TopLogits
 class TorchLogits(DeviceLogits):
     """The `DeviceLogits` of the torch engine.
 
-    `best` is each row's argmax, and `peaks` its logit. Top-k results and whole rows each have a pinned staging buffer.
-    The pass's own staging buffer cannot be used, because it holds the drafter's hidden states until the next pass.
+    `argmax_ids` is each row's argmax, and `peaks` its logit. Top-k results and whole rows each have a pinned staging
+    buffer. The pass's own cannot be used, because it holds the drafter's hidden states until the next pass.
     """
 
     def __init__(
@@ -31,7 +31,7 @@ class TorchLogits(DeviceLogits):
         self._row_staging = row_staging
         self.vocab = logits.shape[1]
         self.peaks = peaks
-        self.best = best
+        self.argmax_ids = best
         self._fetched_rows: dict[int, tuple[Logits, int]] = {}  # each row's host array, and its index in that
 
     @torch.inference_mode()
@@ -40,7 +40,7 @@ class TorchLogits(DeviceLogits):
         if has_best:
             peaks, best = self._logits.max(-1)
             host_arrays = self._top_k_staging.download(peaks.float(), best)
-            self.peaks, self.best = host_arrays[0].copy(), host_arrays[1].tolist()
+            self.peaks, self.argmax_ids = host_arrays[0].copy(), host_arrays[1].tolist()
 
     @torch.inference_mode()
     def fetch_rows(self, rows: Sequence[int]) -> Logits:

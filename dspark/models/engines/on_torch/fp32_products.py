@@ -30,7 +30,7 @@ class _ThreadState(threading.local):
 _thread_state = _ThreadState()
 
 
-def works() -> bool:
+def is_available() -> bool:
     """Return whether dspark's C kernels are installed."""
     return step_library.library() is not None
 
@@ -58,8 +58,9 @@ class PanelWeight:
         matmul_args = step_library.MatmulArgs(
             self._matrix, x.data_ptr(), None, y.data_ptr(), rows=rows, openmp=ctypes.pointer(openmp)
         )
-        _thread_state.scratch.lend(matmul_args, len(_thread_state.scratch.array))
+        _thread_state.scratch.attach_as_scratch(matmul_args, len(_thread_state.scratch.array))
         # The kernel returns 0, or the size of the larger scratch buffer that it needs.
-        while scratch_bytes := self._panels.native.dspark_step_matmul(self._panels.code, matmul_args, openmp.threads):
-            _thread_state.scratch.lend(matmul_args, scratch_bytes)
+        panels = self._panels
+        while scratch_bytes := panels.native.dspark_step_matmul(panels.instruction_set_id, matmul_args, openmp.threads):
+            _thread_state.scratch.attach_as_scratch(matmul_args, scratch_bytes)
         return y if width == self.out_features else y[..., : self.out_features].contiguous()

@@ -77,7 +77,7 @@ class KVCache:
         self.heads = config.heads
         self.device = device
         self.dtype = dtype
-        self.spoiled: set[int] = set()
+        self.slots_with_nan: set[int] = set()
         """The slots that may hold NaN, which no mask hides. Their next GPU pass first clears their stale entries."""
         self.kinds = [
             AttentionLayerKind(layer.window, config.heads // (layer.kv_heads or config.kv_heads)) for layer in layers
@@ -103,8 +103,8 @@ class KVCache:
             self.recurrent.forget(slot)
         for buffer in self._buffers:
             buffer[:, slot, :, start:count] = buffer[:, source, :, start:count]
-        if source in self.spoiled:
-            self.spoiled.add(slot)
+        if source in self.slots_with_nan:
+            self.slots_with_nan.add(slot)
 
     def saved_bytes(self, count: int) -> int:
         return sum(buffer[:, 0, :, :count].nbytes for buffer in self._buffers)
@@ -112,7 +112,7 @@ class KVCache:
     def save(self, slot: int, count: int, start: int = 0) -> Saved:
         """Copy the positions [start, count) of a slot to host memory."""
         saved.check_range(start, count, self.length)
-        header = saved.encode_header(start, count, slot in self.spoiled)
+        header = saved.encode_header(start, count, slot in self.slots_with_nan)
         return [header, host_copies.copy_to_host(self._layer_views(slot, start, count))]
 
     def restore(self, copy: Saved, slot: int, count: int, start: int = 0) -> None:
@@ -128,7 +128,7 @@ class KVCache:
         for buffer, part in zip(destinations, parts, strict=True):
             buffer.copy_(part[:, : count - start])
         if spoiled:
-            self.spoiled.add(slot)
+            self.slots_with_nan.add(slot)
 
     def _layer_views(self, slot: int, start: int, count: int) -> list[Tensor]:
         """Return views layer by layer, since a GPU needs VRAM for a contiguous copy of what it transfers at once."""

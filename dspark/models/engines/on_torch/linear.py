@@ -26,7 +26,7 @@ class Linear:
 
 
 def _choose_matmul(weight: Tensor) -> Callable[[Tensor], Tensor]:
-    if weight.device.type == "cpu" and weight.dtype is torch.float32 and fp32_products.works():
+    if weight.device.type == "cpu" and weight.dtype is torch.float32 and fp32_products.is_available():
         return fp32_products.PanelWeight(weight)
     weight = weight.contiguous()
     return lambda x: F.linear(x, weight)

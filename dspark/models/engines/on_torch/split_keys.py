@@ -14,7 +14,7 @@ import torch
 from torch import Tensor
 
 from dspark.models.engines.on_torch.masked import attend_masked
-from dspark.models.engines.on_torch.triton_trial import objection
+from dspark.models.engines.on_torch.triton_trial import find_triton_obstacle
 
 _TRIAL_KEYS = 300
 """The number of keys in the trial, which is enough for two parts."""
@@ -57,7 +57,7 @@ class SplitKeys:
         keys_by_head_shape = {(keys.shape[1], keys.shape[3]): keys for keys in caches}
         for example_keys in keys_by_head_shape.values():
             trial = _Trial(heads, example_keys)
-            self.unused_because = objection(trial.run_kernels, trial.run_reference, fallback_warning)
+            self.unused_because = find_triton_obstacle(trial.run_kernels, trial.run_reference, fallback_warning)
             if self.unused_because:
                 return
 

@@ -108,7 +108,7 @@ class TorchTarget:
         finite_flags = () if result.finite is None else (result.finite,)
         host_values, host_taps, *extras = self.network.staging.download(values.float(), taps, *argmaxes, *finite_flags)
         if finite_flags and not extras[-1]:  # the KV entries may hold NaN now
-            cache.spoiled.update(segment.slot for segment in segments)
+            cache.slots_with_nan.update(segment.slot for segment in segments)
         if not self._keeps_logits:
             return ForwardResult(host_values, host_taps)
         argmax_ids = extras[0].tolist()

@@ -14,7 +14,9 @@ RELATIVE_TOLERANCE = 0.05
 """The tolerance, relative to the result's norm. It is far above bf16's rounding, and far below an indexing error."""
 
 
-def objection(kernels: Callable[[], Tensor], reference: Callable[[], Tensor], fallback_warning: str) -> str | None:
+def find_triton_obstacle(
+    kernels: Callable[[], Tensor], reference: Callable[[], Tensor], fallback_warning: str
+) -> str | None:
     """Return why the Triton kernels cannot be used, or None if their result agrees with the reference.
 
     `kernels` and `reference` compute the same result. A failure is logged once, followed by `fallback_warning`.

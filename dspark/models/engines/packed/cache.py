@@ -20,7 +20,7 @@ from dspark.native.step_library import padded
 class PackedCache:
     """A KV cache of `slots` slots with `length` positions each. `description` is the structure that the kernels read.
 
-    `number_bytes` is the size of an element: 4, 2 or 1. With `is_int16`, two bytes are an integer instead of fp16.
+    `element_bytes` is the size of an element: 4, 2 or 1. With `is_int16`, two bytes are an integer instead of fp16.
     `window` is the sliding window of the layers that use ring buffers, or 0. `PackedKvRows` explains `columns` and
     `has_signed_keys`, which depend on the instruction set.
     """
@@ -31,7 +31,7 @@ class PackedCache:
         slots: int,
         length: int,
         *,
-        number_bytes: int = 2,
+        element_bytes: int = 2,
         columns: int,
         window: int = 0,
         is_int16: bool = False,
@@ -41,7 +41,7 @@ class PackedCache:
         self.length = padded(length)
         layers = config.kv_layers(window > 0)
         self._rows = PackedKvRows(
-            layers, slots, self.length, number_bytes, columns, config.indexer, has_signed_keys=has_signed_keys
+            layers, slots, self.length, element_bytes, columns, config.indexer, has_signed_keys=has_signed_keys
         )
         self.description = self._rows.description
         self.description.is_int16 = is_int16
@@ -53,7 +53,7 @@ class PackedCache:
         elif window:
             ring_positions = min(padded(window + config.ring_spare_tokens), self.length)
             layers = config.kv_layers(rings=True, in_rings=True)
-            rows = PackedKvRows(layers, slots, ring_positions, number_bytes, columns, has_signed_keys=has_signed_keys)
+            rows = PackedKvRows(layers, slots, ring_positions, element_bytes, columns, has_signed_keys=has_signed_keys)
             rows.description.is_int16 = is_int16
             self.states = PackedRings(rows, slots, self.length, window, config.ring_spare_tokens)
             self.description.rings = ctypes.addressof(rows.description)

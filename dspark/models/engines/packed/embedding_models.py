@@ -170,7 +170,7 @@ class _PackedModel[Config: (EncoderConfig, DecoderConfig)](EmbeddingModel):
         if isinstance(self.source, GgufSource):
             refuse_holes(self.source, self._options)
         elif not self._options.allows_zero_weights:
-            tensors = {name: tensor for name, tensor in self._tensors.items() if quantize.in_floats(tensor)}
+            tensors = {name: tensor for name, tensor in self._tensors.items() if quantize.is_stored_as_floats(tensor)}
             raw = {name: safetensors_file.RawTensor.of(tensor) for name, tensor in tensors.items()}
             refuse_hole(self.source, holes.find_in_checkpoint(raw, has_plain_norms=True))
 
@@ -239,7 +239,7 @@ class _DecoderModel(_PackedModel[DecoderConfig]):
         if config.ngrams:
             raise ModelConfigError("its n-gram embeddings are not supported in an embedding model")
         check_target(config, tensors)
-        self.can_quantize = all(map(quantize.in_floats, tensors.values()))
+        self.can_quantize = all(map(quantize.is_stored_as_floats, tensors.values()))
         if self.can_quantize:
             tensors = dict(quantize.quantized(tensors.items(), options.quantization))
         super().__init__(source, options, context_limit, config, tensors, modules)
@@ -264,7 +264,7 @@ class _DecoderModel(_PackedModel[DecoderConfig]):
             self._config,
             self._tensors,
             max_positions=self.max_context,
-            narrow=has_int8_activations,
+            int8_activations=has_int8_activations,
             threads=self._options.threads,
             kv_bytes=_KV_BYTES,
             int16_kv=has_int8_activations and not self._config.indexer,

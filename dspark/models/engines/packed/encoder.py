@@ -93,7 +93,7 @@ class PackedEncoder:
         args.sequence_count = len(inputs)
         # The kernel returns 0, or the size of the larger scratch buffer that it needs.
         while needed_bytes := self._native_encode(self._instruction_set, args, self._threads):
-            self._scratch.lend(args, needed_bytes)
+            self._scratch.attach_as_scratch(args, needed_bytes)
         if args.first_tokens_only:
             return [states[row : row + 1] for row in range(len(inputs))]
         return [states[begin:end] for begin, end in spans]

@@ -27,7 +27,7 @@ from dspark.models.engines.packed.target import PackedTarget
 from dspark.models.engines.packed.thread_tuner import make_thread_tuner
 from dspark.models.engines.packed.weight_memory import WeightMemory
 from dspark.models.engines.packed.weights import best_instructions, packed_bytes, packed_kind
-from dspark.models.engines.shares import RankShare, in_blocks
+from dspark.models.engines.shares import RankShare, divides_into_whole_blocks
 from dspark.models.files.stored_tensor import StoredTensor
 from dspark.models.files.target_source import TargetSource
 from dspark.native import step_library
@@ -75,7 +75,7 @@ class PackedEngine(DecoderEngine):
                 f"{options.needs_packed}: this target cannot run from packed weights, because {obstacle}: "
                 "leave the option out"
             )
-        if obstacle or not (options.packed or in_blocks(source.config, options.ranks)):
+        if obstacle or not (options.packed or divides_into_whole_blocks(source.config, options.ranks)):
             raise ModelConfigError(obstacle or f"the native pass needs {step_library.BLOCK} columns for each rank")
         self._kv_bytes = 4  # of one element, with --dtype fp32
         if options.packed:
@@ -179,7 +179,9 @@ class PackedEngine(DecoderEngine):
         A draft model in floats is always quantised. That speeds up its pass, and can change the acceptance rate but
         not the output.
         """
-        if self.options.role == "draft model" and all(quantize.in_floats(tensor) for _, tensor in self.source.stored()):
+        if self.options.role == "draft model" and all(
+            quantize.is_stored_as_floats(tensor) for _, tensor in self.source.stored()
+        ):
             return self.options.draft_quantization
         return self.options.quantization
 

@@ -68,7 +68,7 @@ class PackedNetwork:
         stored: the tensors of the checkpoint.
         positions: the maximum context length.
         rings: whether sliding-window layers keep only their window, in ring buffers.
-        narrow: the names of the projections that may read 8-bit activations instead of 16. "head" is the LM head.
+        int8_matrices: the projections, by name, that may read 8-bit activations instead of 16. "head" is the LM head.
         instructions: the CPU instruction set, out of `step_library.usable_instructions()`.
         threads: the threads of a pass, by default `step_library.threads()`.
         share: this rank's tensor-parallel shard. `config` and `stored` then describe only that shard.
@@ -84,7 +84,7 @@ class PackedNetwork:
         *,
         positions: int,
         rings: bool = False,
-        narrow: frozenset[str] = frozenset(),
+        int8_matrices: frozenset[str] = frozenset(),
         instructions: str | None = None,
         threads: int | None = None,
         share: RankShare | None = None,
@@ -101,7 +101,7 @@ class PackedNetwork:
         self.threads = threads or step_library.threads()
         self.thread_tuner: ThreadTuner | None = None
         self.panels = Panels(stored, instructions, memory)
-        self._builder = NetworkBuilder(config, stored, self.panels, narrow)
+        self._builder = NetworkBuilder(config, stored, self.panels, int8_matrices)
         self._int32_arguments = AlignedBuffer(np.int32)
         self._segment_table = AlignedBuffer(np.int64)
         """Each segment's slot, start, first row, token count, and its state's position before and after the pass."""
@@ -116,14 +116,14 @@ class PackedNetwork:
         if share is not None:
             self._shard_bounds = np.array(share.bounds, np.int64)
             self._routing_digest = np.zeros(1, np.int64)
-            has_int8_activations = bool(narrow) and any(map(is_quantized, stored.values()))
+            has_int8_activations = bool(int8_matrices) and any(map(is_quantized, stored.values()))
             group = step_library.RankGroup(
                 *share.ranks.native_collectives(),
                 bounds=self._shard_bounds.ctypes.data,
                 routing_digest=self._routing_digest.ctypes.data,
                 rank=share.ranks.rank,
                 size=share.ranks.size,
-                split_embedding=share.embedded is not None,
+                split_embedding=share.embedding_rows is not None,
                 quant_bytes=compact_code_bytes(config, narrow=has_int8_activations) if share.compact else 0,
             )
             self._pass_args.group = ctypes.pointer(group)
@@ -183,7 +183,7 @@ class PackedNetwork:
             mtp_hidden = np.ascontiguousarray(mtp_hidden, np.float32)
             pass_args.mtp_hidden = kernels.address_of(mtp_hidden)
         logit_indices = range(rows) if logit_rows is None else logit_rows
-        if self._rank_share is not None and (local_ids := self._rank_share.embedded) is not None:
+        if self._rank_share is not None and (local_ids := self._rank_share.embedding_rows) is not None:
             tokens = [token - local_ids.start if token in local_ids else -1 for token in tokens]
         elif min(tokens) < 0 or max(tokens) >= self.config.vocab_size:
             raise ValueError("a token id is outside the vocabulary")
@@ -224,9 +224,8 @@ class PackedNetwork:
             self._rank_share.ranks.check()
             if self.config.experts:
                 self._rank_share.ranks.agree(self._routing_digest, "choice of experts")
-        return PassResult(
-            logits[:, :vocab_size], taps, hidden, residual, best=buffer[input_count:].tolist() if with_argmax else None
-        )
+        argmax_ids = buffer[input_count:].tolist() if with_argmax else None
+        return PassResult(logits[:, :vocab_size], taps, hidden, residual, argmax_ids=argmax_ids)
 
     def connect_residual(self, given: np.ndarray | None, output: np.ndarray | None) -> None:
         """Let later passes start from `given` instead of the embedding, and end in `output` instead of the LM head.
@@ -257,8 +256,9 @@ class PackedNetwork:
             epsilon=self._network.epsilon,
         )
         run = self.panels.native.dspark_step_pass
-        while scratch_bytes := run(self.panels.code, without_layers, cache.description, pass_args, None, self.threads):
-            self._scratch.lend(pass_args, scratch_bytes)
+        instructions = self.panels.instruction_set_id
+        while scratch_bytes := run(instructions, without_layers, cache.description, pass_args, None, self.threads):
+            self._scratch.attach_as_scratch(pass_args, scratch_bytes)
         return embedded
 
     def extend(
@@ -312,7 +312,7 @@ class PackedNetwork:
         """Let later passes add to `total` the bytes of the distinct experts that they read. None ends that."""
         self._pass_args.expert_bytes = None if total is None else ctypes.pointer(total)
 
-    def only_multiply(self, rows: int) -> int:
+    def benchmark_multiplications(self, rows: int) -> int:
         """Benchmark the int8 multiplications of a pass of `rows` tokens, without reading. Return their number."""
         count = rows * sum(
             outputs * matrix.in_features for matrix, outputs in pass_costs.matrices_per_token(self._network)
@@ -322,7 +322,8 @@ class PackedNetwork:
 
     def multiply(self, count: int, *, in_floats: bool) -> None:
         """Do `count` products of floats or of bytes in registers, and read nothing."""
-        self.panels.native.dspark_step_benchmark_multiply(self.panels.code, count, in_floats, self.threads)
+        run = self.panels.native.dspark_step_benchmark_multiply
+        run(self.panels.instruction_set_id, count, in_floats, self.threads)
 
     def vector(self, name: str) -> int:
         """Return the address of a vector's fp32 copy, which lives as long as this network."""
@@ -375,5 +376,6 @@ class PackedNetwork:
     def _call_native(self, cache: PackedCache, tap_inputs: step_library.TapInputs | None, threads: int) -> None:
         run = self.panels.native.dspark_step_pass
         pass_args = self._pass_args
-        while scratch_bytes := run(self.panels.code, self._network, cache.description, pass_args, tap_inputs, threads):
-            self._scratch.lend(pass_args, scratch_bytes)
+        instructions = self.panels.instruction_set_id
+        while scratch_bytes := run(instructions, self._network, cache.description, pass_args, tap_inputs, threads):
+            self._scratch.attach_as_scratch(pass_args, scratch_bytes)

@@ -46,7 +46,7 @@ def quantized(stored: Iterable[tuple[str, StoredTensor]], quantization: str) -> 
         if len(tensor.shape) != 2 or quantization == NONE or name.endswith(_UNQUANTIZED_SUFFIXES):
             yield name, tensor
             continue
-        if not in_floats(tensor):
+        if not is_stored_as_floats(tensor):
             raise ModelConfigError(
                 f"--quantization {quantization}: the target's file is quantised already ({format_name(tensor.kind)}): "
                 "leave the option out, or give a --target in bf16, fp16 or fp32"
@@ -67,10 +67,10 @@ def expanded(stored: Iterable[tuple[str, StoredTensor]]) -> Iterator[tuple[str, 
     Tensors in fp16 or bf16 stay, because the kernels widen them without loss.
     """
     for name, tensor in stored:
-        yield name, tensor if in_floats(tensor) else replace(tensor, packed_kind=int(Kind.F32))
+        yield name, tensor if is_stored_as_floats(tensor) else replace(tensor, packed_kind=int(Kind.F32))
 
 
-def in_floats(tensor: StoredTensor) -> bool:
+def is_stored_as_floats(tensor: StoredTensor) -> bool:
     return tensor.kind in _FLOAT_FORMATS
 
 

@@ -36,7 +36,7 @@ def measure_products_per_s(threads: int) -> float:
     """Return the multiply-adds per second of the fastest of several matmuls, so that a burst of load does not count."""
     outputs = _OUTPUTS_PER_THREAD * threads
     panels = Panels({"probe": make_probe_weights(outputs, _INPUTS)})
-    matrix = panels.matrix("probe", narrow=True)
+    matrix = panels.matrix("probe", int8_activations=True)
     activations = np.ones((_ROWS, _INPUTS), np.float32)
     fastest_s = math.inf
     end_s = time.perf_counter() + _DURATION_S

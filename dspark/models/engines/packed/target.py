@@ -55,7 +55,7 @@ class PackedTarget:
     Args:
         stored: the tensors, by their Hugging Face names.
         instructions: one of `step_library.usable_instructions()`.
-        narrow: use 8-bit activations with quantised weights. The logits' error is then about 3 % instead of 0.1 %.
+        int8_activations: use them with quantised weights. The logits' error is then about 3 % instead of 0.1 %.
         threads: the threads of a pass, by default `step_library.threads()`.
         kv_bytes: the size of one element of the KV cache.
         int16_kv: store two-byte keys and values as integers instead of fp16. Block-sparse attention does not allow it.
@@ -72,7 +72,7 @@ class PackedTarget:
         *,
         max_positions: int | None = None,
         instructions: str | None = None,
-        narrow: bool = True,
+        int8_activations: bool = True,
         threads: int | None = None,
         kv_bytes: int = 2,
         int16_kv: bool = False,
@@ -98,7 +98,7 @@ class PackedTarget:
         head = embedding if config.tied_embeddings else "lm_head.weight"
         if config.tied_embeddings:  # some checkpoints have a second copy, for which memory would be faulted in
             stored = {name: tensor for name, tensor in stored.items() if name != "lm_head.weight"}
-        int8_matrices = _list_int8_matrices(stored[head]) if narrow else frozenset()
+        int8_matrices = _list_int8_matrices(stored[head]) if int8_activations else frozenset()
         if layers is not None:
             stored = layer_ranges.slice_tensors(config, layers, stored)
             config = layer_ranges.slice_config(config, layers)
@@ -109,7 +109,7 @@ class PackedTarget:
             CheckpointTensorNames("model.layers.", embedding, "model.norm.weight", head),
             positions=positions,
             rings=self.description.window > 0,
-            narrow=int8_matrices,
+            int8_matrices=int8_matrices,
             instructions=instructions,
             threads=threads,
             share=share,
@@ -118,8 +118,8 @@ class PackedTarget:
         )
         self.has_kv_transforms = kv_bytes == 1 and self._network.add_kv_transforms()
         self._network.forget_file()
-        self._columns = PANEL_COLUMNS[self._network.panels.code]
-        self._has_signed_keys = INSTRUCTIONS[self._network.panels.code].startswith("neon")
+        self._columns = PANEL_COLUMNS[self._network.panels.instruction_set_id]
+        self._has_signed_keys = INSTRUCTIONS[self._network.panels.instruction_set_id].startswith("neon")
 
     def new_cache(self, slots: int, length: int, pool: int | None = None) -> PackedCache:
         """Create a KV cache. `pool` is not needed: each slot reserves addresses, and only written pages take memory."""
@@ -127,7 +127,7 @@ class PackedTarget:
             self.config,
             slots,
             length,
-            number_bytes=self.kv_bytes,
+            element_bytes=self.kv_bytes,
             columns=self._columns,
             window=self.description.window,
             is_int16=self.int16_kv,
@@ -177,9 +177,9 @@ class PackedTarget:
         """Benchmark reading the weights of a one-token pass, without computing. Return their bytes."""
         return self._network.read_weights()
 
-    def only_multiply(self, rows: int) -> int:
+    def benchmark_multiplications(self, rows: int) -> int:
         """Benchmark the multiplications of a pass of `rows` tokens, without reading weights. Return their number."""
-        return self._network.only_multiply(rows)
+        return self._network.benchmark_multiplications(rows)
 
     def read_bytes(self, size: int) -> None:
         """Benchmark reading `size` bytes of the weights, without computing."""
@@ -227,9 +227,9 @@ class PackedTarget:
             logit_orders.append(np.flatnonzero((logit_indices >= start) & (logit_indices < end)))
             rows = (logit_indices[logit_orders[-1]] - start).tolist()
             result = self._network.run(cache, segments, tap_layers=taps, logit_rows=rows, with_argmax=True)
-            argmaxes = np.array(result.best, np.int64)
+            argmaxes = np.array(result.argmax_ids, np.int64)
             pass_outputs.append((result.logits.copy(), result.taps.copy(), result.hidden.copy(), argmaxes))
         logits, all_taps, hidden, argmax_ids = map(np.concatenate, zip(*pass_outputs, strict=True))
         order = np.argsort(np.concatenate(logit_orders))
         hidden = hidden[order]
-        return PassResult(logits[order], all_taps, hidden, residual=hidden, best=argmax_ids[order].tolist())
+        return PassResult(logits[order], all_taps, hidden, residual=hidden, argmax_ids=argmax_ids[order].tolist())

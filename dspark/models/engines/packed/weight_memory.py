@@ -13,7 +13,7 @@ from dspark.native import numa, step_library
 from dspark.process.memory import huge_pages
 from dspark.system import address_of, anonymous_memory
 
-_STEP_BYTES = 8 * huge_pages.SIZE
+_STEP_BYTES = 8 * huge_pages.PAGE_BYTES
 """The bytes that one numpy call touches. After each call, the thread may wait 5 ms to get the GIL back."""
 
 
@@ -24,10 +24,10 @@ class WeightMemory:
         native = step_library.library()
         assert native is not None
         self.size_bytes = size_bytes
-        self.mapping = anonymous_memory(size_bytes + huge_pages.SIZE, huge=size_bytes >= huge_pages.SIZE)
+        self.mapping = anonymous_memory(size_bytes + huge_pages.PAGE_BYTES, huge=size_bytes >= huge_pages.PAGE_BYTES)
         start = address_of(self.mapping)
-        numa.spread(native, start, size_bytes + huge_pages.SIZE)
-        self.base = start + -start % huge_pages.SIZE
+        numa.spread(native, start, size_bytes + huge_pages.PAGE_BYTES)
+        self.base = start + -start % huge_pages.PAGE_BYTES
         self._cleared_bytes = 0
         self._should_stop = False
         self._clearing_lock = threading.Lock()

@@ -26,7 +26,7 @@ from dspark.native.step_library import padded
 from dspark.process.memory import huge_pages
 from dspark.system import address_of, anonymous_memory, decommit
 
-_HUGE_PAGE_BYTES = huge_pages.SIZE
+_HUGE_PAGE_BYTES = huge_pages.PAGE_BYTES
 _CACHE_LINE_BYTES = 64
 _PIECE_BYTES = 1 << 23
 """The approximate bytes of a matrix that are packed at a time."""
@@ -63,7 +63,7 @@ class AlignedBuffer:
             self.array, self.address = np.frombuffer(memory, self.array.dtype), address_of(memory)
         return self.array[:size]
 
-    def lend(self, kernel_args: _ScratchUser, size: int) -> None:
+    def attach_as_scratch(self, kernel_args: _ScratchUser, size: int) -> None:
         """Grow this buffer to `size` bytes, and make it the scratch memory in `kernel_args`."""
         self.take(size)
         kernel_args.scratch = self.address
@@ -84,7 +84,7 @@ class Panels:
         assert native is not None
         self.native = native
         self._stored = dict(stored)
-        self.code = step_library.INSTRUCTIONS.index(instructions or best_instructions())  # the C code's id of the set
+        self.instruction_set_id = step_library.INSTRUCTIONS.index(instructions or best_instructions())  # as in C
         self._offsets: dict[str, int] = {}
         self._output_scales: list[np.ndarray] = []
         needed_bytes = 0
@@ -127,16 +127,18 @@ class Panels:
             unused_offset = self.base - address_of(self.memory) + self.size + -self.size % _HUGE_PAGE_BYTES
             decommit(self.memory, unused_offset, len(self.memory) - unused_offset)
 
-    def matrix(self, name: str, heads: int = 0, narrow: bool = False, rotary_dim: int = 0) -> step_library.Matrix:
+    def matrix(
+        self, name: str, heads: int = 0, int8_activations: bool = False, rotary_dim: int = 0
+    ) -> step_library.Matrix:
         """Pack one matrix.
 
         `heads` is its number of RoPE heads, whose rows are interleaved in pairs unless the file has done so.
-        `rotary_dim` is as in `interleave_rope_pairs`. With `narrow`, the matrix's activations may have 8 bits.
+        `rotary_dim` is as in `interleave_rope_pairs`. With `int8_activations`, the matrix may read 8-bit inputs.
         """
         tensor = self._stored[name]
         kind = packed_kind(tensor)
         offset = self._offsets.setdefault(name, self.size)
-        matrix = step_library.Matrix(self.base + offset, int8_activations=narrow, in_features=tensor.shape[1])
+        matrix = step_library.Matrix(self.base + offset, int8_activations=int8_activations, in_features=tensor.shape[1])
         if tensor.factors is not None and kind == tensor.kind:  # in another format they are part of the values
             self._output_scales.append(tensor.factors[:: step_library.BLOCK].copy())
             matrix.output_scales = self._output_scales[-1].ctypes.data
@@ -183,7 +185,9 @@ class Panels:
         if self._populator is not None:
             end = matrix.panels + self.native.dspark_step_matrix_bytes(format_id, len(rows), matrix.in_features)
             self._populator.populate_until(end + _PIECE_BYTES)  # the pages that were claimed last are not ready yet
-        self.native.dspark_step_pack(self.code, matrix, format_id, rows.ctypes.data, rows.shape[1], grid, threads)
+        self.native.dspark_step_pack(
+            self.instruction_set_id, matrix, format_id, rows.ctypes.data, rows.shape[1], grid, threads
+        )
         matrix.panels = start
         matrix.out_features += packed_rows
 
@@ -193,8 +197,8 @@ class Panels:
         out = np.empty((len(x), padded(weight.out_features)), np.float32)
         scratch = AlignedBuffer(np.uint8)
         matmul_args = step_library.MatmulArgs(weight, x.ctypes.data, None, out.ctypes.data, rows=len(x))
-        while scratch_bytes := self.native.dspark_step_matmul(self.code, matmul_args, threads):
-            scratch.lend(matmul_args, scratch_bytes)
+        while scratch_bytes := self.native.dspark_step_matmul(self.instruction_set_id, matmul_args, threads):
+            scratch.attach_as_scratch(matmul_args, scratch_bytes)
         return out[:, : weight.out_features]
 
 
@@ -253,7 +257,7 @@ def _prepare_timed_matmul(instructions: str) -> Callable[[], np.ndarray]:
     shape = (2048, 512)
     blocks = np.full(gguf.quant_shape_to_byte_shape(shape, kind), 0x2F, np.uint8)
     panels = Panels({"timed": StoredTensor(int(kind), blocks, shape)}, instructions)
-    matrix = panels.matrix("timed", narrow=True)
+    matrix = panels.matrix("timed", int8_activations=True)
     x = np.ones((5, shape[1]), np.float32)
     return lambda: panels.product(matrix, x)
 
@@ -271,5 +275,5 @@ def _run_test_matmuls(instructions: str) -> np.ndarray:
     for kind in (gguf.GGMLQuantizationType[name] for name in ("Q4_0", "Q8_0", "BF16")):
         tensor = StoredTensor(int(kind), gguf.quantize(values, kind).view(np.uint8), values.shape)
         panels = Panels({"known": tensor}, instructions)
-        products += [panels.product(panels.matrix("known", narrow=narrow), x) for narrow in (False, True)]
+        products += [panels.product(panels.matrix("known", int8_activations=narrow), x) for narrow in (False, True)]
     return np.stack(products)

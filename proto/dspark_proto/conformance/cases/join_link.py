@@ -214,7 +214,7 @@ def credit_returns(harness: JoinHarness) -> None:
     room = WINDOW_BYTES
     for _ in range(2 * WINDOW_BYTES // MAX_DATA_BYTES):
         harness.expect_accepted(encode_data(harness.stream_id, MAX_DATA_BYTES))
-        harness.session.passed_on(harness.stream_id, MAX_DATA_BYTES)
+        harness.session.record_consumed(harness.stream_id, MAX_DATA_BYTES)
         room += sum(decode(harness.pop_message())["size"] for _ in range(len(harness.outbox))) - MAX_DATA_BYTES
         expect_equal(MAX_DATA_BYTES <= room <= WINDOW_BYTES, True, f"a room of {room} is within the window")
     harness.session.send(harness.stream_id, bytes(9))

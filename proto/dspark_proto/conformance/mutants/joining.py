@@ -224,7 +224,9 @@ _LINKS = {
     "crossed": (
         "a message after its CLOSE ends the link",
         _wrap_method(
-            JoinSession, "_of_stream", lambda original, instance, received: original(received) or _raise(JoinError())
+            JoinSession,
+            "_on_stream_message",
+            lambda original, instance, received: original(received) or _raise(JoinError()),
         ),
     ),
     "unopened": ("it skips unknown streams", _skip_receive_check("never opened")),

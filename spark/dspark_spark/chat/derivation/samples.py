@@ -19,7 +19,7 @@ from dspark.models.text.control_text import any_of
 from dspark_spark.chat.derivation.description import REASONING_KEYS, Dialect
 from dspark_spark.chat.markers import TAG
 from dspark_spark.chat.messages import REASONING_KEY, PlainMessage, plain_call
-from dspark_spark.requests.tokenizer import ServingTokenizer, spelled
+from dspark_spark.requests.tokenizer import ServingTokenizer, decode_with_special
 
 QUESTION = "Question7q."
 THOUGHT = "Thought7q."
@@ -78,8 +78,8 @@ class TemplateSampleRenderer:
         self._defaults = defaults
         self._deadline = time.thread_time() + max_cpu_seconds
         self._cache: dict[str, tuple[int, ...]] = {}
-        self._token_bytes = cache(lambda token: spelled(tokenizer, (token,)))
-        self.as_text = cache(lambda ids: spelled(tokenizer, ids).decode("utf-8", "replace"))
+        self._token_bytes = cache(lambda token: decode_with_special(tokenizer, (token,)))
+        self.as_text = cache(lambda ids: decode_with_special(tokenizer, ids).decode("utf-8", "replace"))
 
     def render(self, answer: PlainMessage | None, **variables: Any) -> tuple[int, ...]:
         """Render the sample question with `answer`, or else with the generation prompt, and return the token ids.

@@ -89,7 +89,7 @@ def _free_text_rules(
 ) -> list[str]:
     """Return the rule `name` for free text. It may end with `close`, or with a marker and the rule `next_rule`."""
     # Each marker is split into (plain text, rest from its first special token on). The rest is empty without a token.
-    split_markers = {marker: pieces.until_token(marker, special_ids) for marker in (*markers, close)}
+    split_markers = {marker: pieces.split_before_special_token(marker, special_ids) for marker in (*markers, close)}
     token_markers = [marker for marker, (_, rest) in split_markers.items() if rest]
 
     def to_marker_rule(text: str) -> str:

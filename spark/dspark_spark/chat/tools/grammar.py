@@ -28,7 +28,7 @@ from dspark_spark.engine.api import (
 from dspark_spark.requests import preparation
 from dspark_spark.requests.errors import bad_request
 from dspark_spark.requests.structured import ANY_OBJECT, Constraint
-from dspark_spark.requests.tokenizer import ServingTokenizer, spelled
+from dspark_spark.requests.tokenizer import ServingTokenizer, decode_with_special
 
 _PROPERTY_KEYWORDS = {"$ref", "allOf", "anyOf", "oneOf", "required", "patternProperties", "minProperties"}
 _JSON_OPENINGS = (b'{"', b"{", b"[", b'"')
@@ -235,7 +235,7 @@ class BeforeFreeText:
 
     def after(self, token: int) -> GrammarState:
         state = self.text.current.after(token)
-        piece = spelled(self.text.tokenizer, (token,))
+        piece = decode_with_special(self.text.tokenizer, (token,))
         if not self.missing.startswith(piece):
             return state
         text = replace(self.text, start=state, current=state, mid_line=state)

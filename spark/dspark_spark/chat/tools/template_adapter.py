@@ -42,7 +42,7 @@ from dspark_spark.chat.tools.formats import (
 )
 from dspark_spark.chat.tools.schema_rendering import probe_hidden_features, rewrite_schema, simplify_tool
 from dspark_spark.chat.tools.selection import ToolDefinition
-from dspark_spark.requests.tokenizer import APPENDED, ServingTokenizer, spelled
+from dspark_spark.requests.tokenizer import APPENDED, ServingTokenizer, decode_with_special
 
 _TOOL_LISTING = """You can call these functions:
 <tools>
@@ -195,13 +195,13 @@ def probe_template(tokenizer: ServingTokenizer, defaults: Mapping[str, Any] | No
     """
     variables = without_switches(defaults or {})
     adapter = _detect_tool_format(tokenizer, variables)
-    if not rendered(tokenizer, _QUESTION, **variables):
-        adapter = replace(adapter, needs_tool_list=bool(rendered(tokenizer, _QUESTION, tools=[], **variables)))
+    if not render_or_empty(tokenizer, _QUESTION, **variables):
+        adapter = replace(adapter, needs_tool_list=bool(render_or_empty(tokenizer, _QUESTION, tools=[], **variables)))
     if _is_line_marker(tokenizer, adapter):
         call_format = adapter.call_format
         adapter = replace(adapter, call_format=replace(call_format, line_markers=call_format.markers))
     without_tools, with_tools = _order_fixes(tokenizer, adapter)
-    image_support = probe_image_support(partial(rendered, tokenizer))
+    image_support = probe_image_support(partial(render_or_empty, tokenizer))
     return replace(adapter, order_fixes=without_tools, order_fixes_with_tools=with_tools, image_support=image_support)
 
 
@@ -217,7 +217,7 @@ def _is_line_marker(tokenizer: ServingTokenizer, adapter: TemplateAdapter) -> bo
     words = "sample_words"
     answer = {"role": "assistant", "content": words, "tool_calls": [plain_call("a" * 9, SAMPLE_FUNCTION, {})]}
     messages, variables = adapter.for_template([_QUESTION, answer], [ToolDefinition(SAMPLE_FUNCTION)])
-    history = rendered(tokenizer, *messages, **adapter.probe_variables, **variables)
+    history = render_or_empty(tokenizer, *messages, **adapter.probe_variables, **variables)
     return re.search(rf"{words}\s*\n[ \t]*{re.escape(marker)}", history) is not None
 
 
@@ -240,7 +240,7 @@ def _probe_order_fixes(tokenizer: ServingTokenizer, adapter: TemplateAdapter) ->
     ) -> str:
         with_fixes = replace(adapter, order_fixes=order_fixes, order_fixes_with_tools=order_fixes)
         messages, variables = with_fixes.for_template(sample, functions)
-        return rendered(tokenizer, *messages, **adapter.probe_variables, **variables)
+        return render_or_empty(tokenizer, *messages, **adapter.probe_variables, **variables)
 
     return [find_order_fixes(partial(prompt_of, functions)) for functions in ((), (ToolDefinition(SAMPLE_FUNCTION),))]
 
@@ -252,23 +252,23 @@ def simplify_tools(
 
     def is_rendered(tool: ToolDefinition) -> bool:
         messages, variables = adapter.for_template([_QUESTION], [tool])
-        return bool(rendered(tokenizer, *messages, **adapter.probe_variables, **variables))
+        return bool(render_or_empty(tokenizer, *messages, **adapter.probe_variables, **variables))
 
     return [simplify_tool(tool, is_rendered) for tool in tools]
 
 
-def rendered(tokenizer: ServingTokenizer, /, *messages: PlainMessage, **variables: Any) -> str:
+def render_or_empty(tokenizer: ServingTokenizer, /, *messages: PlainMessage, **variables: Any) -> str:
     """Render a prompt as text, or return an empty string if the template refuses the messages."""
     try:
         ids = tokenizer.encode_chat(messages, add_generation_prompt=True, add_special=False, **variables)
     except Exception:  # a template may raise anything on an unusual sample, and the server must still start
         return ""
-    return spelled(tokenizer, ids).decode("utf-8", "replace")
+    return decode_with_special(tokenizer, ids).decode("utf-8", "replace")
 
 
 def _detect_tool_format(tokenizer: ServingTokenizer, variables: Mapping[str, Any]) -> TemplateAdapter:
     """Detect the template's format. If that fails, fall back to Hermes's, explained in the system message."""
-    prompt = partial(rendered, tokenizer, **variables)
+    prompt = partial(render_or_empty, tokenizer, **variables)
     name = SAMPLE_FUNCTION
     user = _QUESTION
     tools = [{"type": "function", "function": _function_spec(ToolDefinition(name))}]
@@ -326,7 +326,7 @@ def _allow_python_values(history: str, call_format: ToolCallFormat) -> ToolCallF
 
 
 def _is_token(tokenizer: ServingTokenizer, text: str) -> bool:
-    return any(spelled(tokenizer, (token,)) == text.encode() for token in tokenizer.encode(text, False))
+    return any(decode_with_special(tokenizer, (token,)) == text.encode() for token in tokenizer.encode(text, False))
 
 
 def with_derived_format(tokenizer: ServingTokenizer, adapter: TemplateAdapter) -> TemplateAdapter:

@@ -12,7 +12,7 @@ from dspark_spark.drafting.choice.rules import LOCAL, ChoiceRules
 from dspark_spark.drafting.choice.speedup_meter import SpeedupReading
 from dspark_spark.drafting.choice.throughput import StepSample
 from dspark_spark.drafting.choice.waits import STANDARD_ERRORS
-from dspark_spark.drafting.leases import NS, DraftLease, WorkerStatus, WorkerTotals
+from dspark_spark.drafting.leases import NS_PER_S, DraftLease, WorkerStatus, WorkerTotals
 from dspark_spark.drafting.pool_members import PoolWorker
 
 
@@ -39,7 +39,7 @@ class DrafterChoice:
                 round_trips_ms[_drafter_name(worker.link.health.totals)] = self._round_trip_ms(worker)
             elif worker.link.state == "draining":
                 leaving.append(worker.member.address)
-        has_changed = self.rules.update(now_ns / NS, round_trips_ms, leaving)
+        has_changed = self.rules.update(now_ns / NS_PER_S, round_trips_ms, leaving)
         for worker in workers:
             name = _drafter_name(worker.link.health.totals)
             worker.is_used = name in self.rules.used

@@ -46,9 +46,9 @@ class LocalDrafter(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class DraftingMachine:
-    """A machine that can draft, with its status in `row`. `endpoint` is None until its worker is ready."""
+    """A machine that can draft, with its `status`. `endpoint` is None until its worker is ready."""
 
-    row: WorkerStatus
+    status: WorkerStatus
     endpoint: str | None = None
     joined_for_speed: bool = False
     """Whether it joined with `--compute`, to add speed and not to free memory. It then drafts only at no slowdown."""
@@ -107,23 +107,23 @@ class MemberSync:
         """Start or stop the local drafter as the rules ask, and update the pool's members."""
         machines = [*self._sync_local_drafter(), *self._list_paired_machines()]
         members_by_address = {
-            machine.row.address: self._member_for(machine, machine.endpoint)
+            machine.status.address: self._member_for(machine, machine.endpoint)
             for machine in machines
             if machine.endpoint is not None
         }
-        self._choice.machine_statuses = {machine.row.address: machine.row for machine in machines}
+        self._choice.machine_statuses = {machine.status.address: machine.status for machine in machines}
         self._choice.rules.joined_for_speed = frozenset(
-            machine.row.address for machine in machines if machine.joined_for_speed
+            machine.status.address for machine in machines if machine.joined_for_speed
         )
         if members_by_address != self._members_by_address:
             self._pool.set_members([*self._fixed_members, *members_by_address.values()])
             self._members_by_address = members_by_address
         for machine in machines:
-            if machine.on_verdict and (record := self._choice.rules.records.get(machine.row.address)):
+            if machine.on_verdict and (record := self._choice.rules.records.get(machine.status.address)):
                 machine.on_verdict(record.rejection_reason)
 
     def _member_for(self, machine: DraftingMachine, endpoint: str) -> PoolMember:
-        status = machine.row
+        status = machine.status
         member = self._members_by_address.get(status.address)
         if member is not None:
             return member
@@ -157,4 +157,5 @@ class MemberSync:
         ]
 
     def _is_member(self, address: str) -> bool:
-        return address in self._members_by_address or any(status.address == address for status in self._pool.shown)
+        statuses = self._pool.status_snapshot
+        return address in self._members_by_address or any(status.address == address for status in statuses)

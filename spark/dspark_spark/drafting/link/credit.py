@@ -67,12 +67,12 @@ class CreditWatch:
             return False
         end = connection.context_end(wire_slot)  # the worker has all rows before this position
         # The rows before `opening_end` (attention sinks) and from `taps_start` on have taps. Those between are bare.
-        taps_start = min(max(lease.start, lease.worker_cached_tokens), lease.known)
+        taps_start = min(max(lease.start, lease.worker_cached_tokens), lease.context_end)
         opening_end = min(lease.opening_rows, taps_start)
-        while lease.known - end > keep or end < taps_start:
+        while lease.context_end - end > keep or end < taps_start:
             is_bare = opening_end <= end < taps_start or self._reads_only_tokens()
             max_rows = CONTEXT_CHUNK_ROWS_MAX if is_bare else min(self._piece_rows, self.paced_rows_left or PIECE_ROWS)
-            section_end = taps_start if end < taps_start else lease.known
+            section_end = taps_start if end < taps_start else lease.context_end
             section_end = opening_end if end < opening_end else section_end
             chunk_end = min(end + max_rows, section_end)
             if (self.paced_rows_left == 0 and not is_bare) or not self._channel.can_send_bulk():
@@ -93,7 +93,7 @@ class CreditWatch:
                 continue
             if self.paced_rows_left is not None:
                 self.paced_rows_left -= context_send.rows
-            if lease.known - end <= keep:
+            if lease.context_end - end <= keep:
                 self._short_of_credit_since_ns = None
         return True
 

@@ -12,7 +12,7 @@ from collections.abc import Sequence
 
 from dspark.process.access.refusals import NO_ANSWER, NO_CONNECTION, ModelNames, explain, introduction, is_about_keys
 from dspark_proto import ErrorCode, Rejected
-from dspark_spark.drafting.leases import NS, WorkerState
+from dspark_spark.drafting.leases import NS_PER_S, WorkerState
 from dspark_spark.drafting.link.channel import LinkChannel
 from dspark_spark.drafting.link.records import HandshakeFacts
 
@@ -25,7 +25,7 @@ SILENT_HELLOS = 3
 
 def pause_ns(failures: int, longest_s: float) -> int:
     """Return the backoff after this many failures in a row: `RETRY_S`, doubled each time up to `longest_s`."""
-    return int(NS * min(longest_s, RETRY_S * 2 ** min(8, failures)))
+    return int(NS_PER_S * min(longest_s, RETRY_S * 2 ** min(8, failures)))
 
 
 class LinkHandshake:
@@ -85,7 +85,7 @@ class LinkHandshake:
     def prove(self, frames: Sequence[memoryview]) -> None:
         """Send the answer to an authentication CHALLENGE, and delay the next HELLO, which would invalidate it."""
         self._channel.client.send(frames)
-        self.next_hello_ns = self._channel.now_ns() + int(RETRY_MAX_S * NS)
+        self.next_hello_ns = self._channel.now_ns() + int(RETRY_MAX_S * NS_PER_S)
 
     def rejected(self, event: Rejected) -> None:
         """Handle the worker's refusal. If only the version was refused, try the next allowed version at once."""

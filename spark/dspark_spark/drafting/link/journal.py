@@ -9,7 +9,7 @@ from collections.abc import Callable
 
 from dspark.process.output import logs
 from dspark_proto import Negotiated
-from dspark_spark.drafting.leases import NS
+from dspark_spark.drafting.leases import NS_PER_S
 
 logger = logging.getLogger(__name__)
 # The simulator and the conformance harness break thousands of links, and set up no log.
@@ -106,13 +106,13 @@ class LinkLog:
     def _log_connection_error(self, event: str, cause: str, text: str) -> None:
         """Log an error that repeats with every retry: when it is new, and then every `REMIND_S`."""
         is_new = text != self._last_connection_error
-        if is_new or self._now_ns() - self._logged_ns >= REMIND_S * NS:
+        if is_new or self._now_ns() - self._logged_ns >= REMIND_S * NS_PER_S:
             self._last_connection_error = text
             self._logged_ns = self._now_ns()
             self._log(logging.WARNING, event, cause, text if is_new else f"{text} (down for {self._down_s():.0f} s)")
 
     def _down_s(self) -> float:
-        return (self._now_ns() - self._down_ns) / NS
+        return (self._now_ns() - self._down_ns) / NS_PER_S
 
     def _log(self, level: int, event: str, cause: str, text: str) -> None:
         if self.is_attended and event in ("drained", "unreachable"):

@@ -62,7 +62,7 @@ class LinkLiveness:
         """Record this link's share of the worker if a PING was just sent, since its PONG will count that share."""
         nonce = self._channel.connection.ping_nonce
         if nonce != self._pings[-1].nonce:
-            own_share = len(self._slots.by_wire) / max(1, self._slots.capacity)
+            own_share = len(self._slots.by_wire_slot) / max(1, self._slots.capacity)
             self._pings.append(_Ping(nonce, own_share, self._slots.open_balance))
 
     def record_pong(self, nonce: int, load_permille: int) -> None:

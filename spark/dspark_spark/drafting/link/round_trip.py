@@ -7,7 +7,7 @@ from collections import deque
 from collections.abc import Callable
 
 from dspark_proto.limits import NANOSECONDS_PER_MS
-from dspark_spark.drafting.leases import NS
+from dspark_spark.drafting.leases import NS_PER_S
 from dspark_spark.drafting.link.channel import LinkChannel
 from dspark_spark.drafting.link.guard import restart_link_on_error
 
@@ -36,17 +36,17 @@ class RoundTripProbe:
         self._fail(error)
 
     @restart_link_on_error(otherwise=True)
-    def take(self, is_idle: Callable[[], bool]) -> bool:
+    def measure_if_due(self, is_idle: Callable[[], bool]) -> bool:
         """Take a measurement if one is due, and return whether it was. Give up as soon as the engine has work."""
         channel = self._channel
         health = self._channel.health
         is_local_worker = health.totals.place == "own"
         if not channel.up or (began_ns := channel.now_ns()) < self._due_ns or is_local_worker:
             return False
-        self._due_ns = began_ns + PROBE_INTERVAL_S * NS
+        self._due_ns = began_ns + PROBE_INTERVAL_S * NS_PER_S
         channel.build_and_send(channel.connection.ping, began_ns)
         nonce = channel.connection.ping_nonce
-        while channel.up and is_idle() and channel.now_ns() - began_ns < PONG_TIMEOUT_S * NS:
+        while channel.up and is_idle() and channel.now_ns() - began_ns < PONG_TIMEOUT_S * NS_PER_S:
             self._receive(POLL_SLICE_MS)
             if health.pong_nonce == nonce:
                 self._samples_ms.append(round((channel.now_ns() - began_ns) / NANOSECONDS_PER_MS, 2))

@@ -18,7 +18,7 @@ from dspark_proto import ProposalReady, StepItem
 from dspark_proto.limits import NANOSECONDS_PER_MS, NO_COMMIT
 from dspark_proto.memory import aligned_memory
 from dspark_proto.verifier import step_room
-from dspark_spark.drafting.leases import NS, DraftRequest, DraftRound
+from dspark_spark.drafting.leases import NS_PER_S, DraftRequest, DraftRound
 from dspark_spark.drafting.link.channel import LinkChannel
 from dspark_spark.drafting.link.liveness import LinkLiveness
 from dspark_spark.drafting.link.slot_table import LinkSlotTable
@@ -58,7 +58,7 @@ class LinkRounds:
 
     def take(self, event: ProposalReady) -> bool:
         """Add a proposal to its round. If no round awaits it, release its buffer and return False."""
-        lease = self._slots.by_wire.get(event.slot)
+        lease = self._slots.by_wire_slot.get(event.slot)
         round_ = None if lease is None else self.forget(lease.slot)
         if lease is None or round_ is None:
             event.lease.release()  # this lease is the reply's buffer, and not a `DraftLease`
@@ -70,13 +70,13 @@ class LinkRounds:
             lease.last_drafted_anchor = event.anchor_position
         self._liveness.answered()
         if lease.lost_ns is not None:
-            self._channel.counts.respeculations.append((self._channel.now_ns() - lease.lost_ns) / NS)
+            self._channel.counts.respeculations.append((self._channel.now_ns() - lease.lost_ns) / NS_PER_S)
         lease.asked_ns = lease.lost_ns = None
         return True
 
     def discard(self, wire_slot: int, cause: str) -> None:
         """Stop awaiting the proposal of a wire slot, and count it as discarded."""
-        lease = self._slots.by_wire.get(wire_slot)
+        lease = self._slots.by_wire_slot.get(wire_slot)
         if lease is not None and self.forget(lease.slot) is not None:
             self._channel.counts.discards[cause] += 1
 
@@ -88,7 +88,7 @@ class LinkRounds:
 
     def count_late(self, wire_slot: int) -> None:
         """Count the wire slot's round as late. A round counts once, however many requests it has."""
-        lease = self._slots.by_wire.get(wire_slot)
+        lease = self._slots.by_wire_slot.get(wire_slot)
         round_ = None if lease is None else self.awaited.get(lease.slot)
         if round_ is not None and round_ not in self._late_rounds_counted:
             self._late_rounds_counted.add(round_)
@@ -98,7 +98,7 @@ class LinkRounds:
     def expire(self, now: int) -> None:
         """Bring the link down if a round is still awaited after its deadline. Run the connection's timers first."""
         if any(now >= round_.until_ns for round_ in self.awaited.values()):
-            for wire_slot in self._slots.by_wire:
+            for wire_slot in self._slots.by_wire_slot:
                 self.count_late(wire_slot)
             self._channel.down("step_deadline")
 
@@ -149,7 +149,7 @@ class LinkRounds:
             NO_COMMIT if accepted is None else accepted,
             request.commit_token,
             context_end,
-            lease.known - context_end,
+            lease.context_end - context_end,
             lease.raw_taps(context_end),
             lease.raw_tokens(context_end) if self._reads_tokens else b"",
         )

@@ -24,14 +24,14 @@ MICRO = 1_000_000
 
 
 class LinkSlotTable:
-    """The leases of a link: `leases` by the engine's slot, and the open leases in `by_wire` by the worker's slot."""
+    """The leases of a link: `leases` by the engine's slot, and the open leases in `by_wire_slot` by the worker's."""
 
     def __init__(self, channel: LinkChannel, handshake: LinkHandshake, credit: CreditWatch) -> None:
         self._channel = channel
         self._handshake = handshake
         self._credit = credit
         self.leases: dict[int, DraftLease] = {}
-        self.by_wire: dict[int, DraftLease] = {}
+        self.by_wire_slot: dict[int, DraftLease] = {}
         self.open_balance = 0
         """Slots opened minus slots certainly freed. A close is certain to free one only if the worker has served it."""
         self.open_balance_when_full: int | None = None
@@ -56,7 +56,7 @@ class LinkSlotTable:
         """The number of further requests that the worker accepts now."""
         if self._handshake.drain_deadline_ns is not None or self.is_worker_full:
             return 0
-        return self.capacity - len(self.by_wire)
+        return self.capacity - len(self.by_wire_slot)
 
     def takes(self, lease: DraftLease) -> bool:
         """Return whether the negotiated protocol version can serve the lease's sampling settings."""
@@ -81,7 +81,7 @@ class LinkSlotTable:
 
     def open_waiting(self) -> None:
         """Open the leases that have no slot, as far as there is room."""
-        if self.free_slots and len(self.by_wire) < len(self.leases):
+        if self.free_slots and len(self.by_wire_slot) < len(self.leases):
             for lease in [lease for lease in self.leases.values() if lease.wire_slot is None]:
                 self._open(lease)
 
@@ -101,7 +101,7 @@ class LinkSlotTable:
 
     def lose(self, wire_slot: int) -> None:
         """Mark a slot as lost. `revive` resets it when its pause is over."""
-        lease = self.by_wire.get(wire_slot)
+        lease = self.by_wire_slot.get(wire_slot)
         if lease is None:
             return
         self._channel.counts.generation_bumps += 1
@@ -120,7 +120,7 @@ class LinkSlotTable:
 
     def vacate_all(self) -> None:
         """Free all slots after the connection has ended. The leases wait for the next connection."""
-        self._channel.counts.generation_bumps += len(self.by_wire)
+        self._channel.counts.generation_bumps += len(self.by_wire_slot)
         self.open_balance_when_full = None
         self.is_load_outdated = False
         for lease in self.leases.values():
@@ -133,7 +133,7 @@ class LinkSlotTable:
         """Open the lease in the worker's lowest free slot, if there is one, and begin to send its context."""
         if not self.free_slots or lease.is_unsupported:
             return
-        wire_slot = next(slot for slot in range(self.capacity) if slot not in self.by_wire)
+        wire_slot = next(slot for slot in range(self.capacity) if slot not in self.by_wire_slot)
         lease.replied = lease.needs_restart = False
         lease.worker_cached_tokens = lease.last_drafted_anchor = lease.steps = 0
         start, start_digest = self._credit.origin(lease)
@@ -155,14 +155,14 @@ class LinkSlotTable:
             lease.is_unsupported = True
             return
         lease.wire_slot = wire_slot
-        self.by_wire[wire_slot] = lease
+        self.by_wire_slot[wire_slot] = lease
         self.open_balance += 1
         lease.open = True
         negotiated = self._channel.connection.negotiated
         lease.is_length_limited = negotiated is not None and not negotiated.bare_tokens
         if self._can_resume_from_cache(lease):
             lease.worker_cached_tokens = self._credit.worker_cache.claim_prefix(
-                lease, free_slots=self.capacity - len(self.by_wire)
+                lease, free_slots=self.capacity - len(self.by_wire_slot)
             )
         if self._channel.send([frame]):
             self._credit.feed(lease)
@@ -173,7 +173,7 @@ class LinkSlotTable:
 
     def _vacate(self, lease: DraftLease) -> None:
         if lease.wire_slot is not None:
-            del self.by_wire[lease.wire_slot]
+            del self.by_wire_slot[lease.wire_slot]
             self._served_wire_slots.discard(lease.wire_slot)
         lease.wire_slot = None
         lease.open = lease.lost = lease.replied = lease.is_unsupported = False

@@ -23,7 +23,7 @@ from typing import cast
 from dspark.errors import GroupBrokenError, UserError
 from dspark.models.saved import TRANSFER_BLOCK, Saved
 from dspark.models.segments import RecurrentTarget, SavingTarget, Target
-from dspark.process.hardware.device_health import if_memory_allows
+from dspark.process.hardware.device_health import try_kv_transfer
 from dspark_spark.drafting.tap_store import BLOCK
 from dspark_spark.engine.cache.disk_writer import MAX_FILES_IN_FLIGHT, MIN_TOKENS, DiskWriter
 from dspark_spark.engine.cache.index import CachedText
@@ -264,7 +264,7 @@ class DiskTier:
             self._end_as_miss(sequence)
             return
         try:
-            is_restored = bool(if_memory_allows(self._restore, load, contents))
+            is_restored = bool(try_kv_transfer(self._restore, load, contents))
         except ValueError:  # the checksum is right, so some other program has written the file
             self._files.remove(load.all_names)
             is_restored = False

@@ -22,7 +22,7 @@ import numpy as np
 
 from dspark.models.saved import TRANSFER_BLOCK, RemoteSaved, Saved
 from dspark.models.segments import SavingTarget, Target
-from dspark.process.hardware.device_health import if_memory_allows
+from dspark.process.hardware.device_health import try_kv_transfer
 from dspark_spark.drafting.kept_contexts import KeptContexts
 from dspark_spark.drafting.tap_store import BLOCK
 from dspark_spark.engine.cache.index import CachedText, round_down, round_up
@@ -241,7 +241,7 @@ class DiskWriter:
         """Hand a file to the writing thread. Return False if there is no memory for its content."""
         arrays = self._gather_content(file, source)
         if isinstance(arrays, RemoteSaved):
-            arrays = cast(Saved | None, if_memory_allows(arrays.collect))
+            arrays = cast(Saved | None, try_kv_transfer(arrays.collect))
         if arrays is None:
             return False
         state = cast(HostBuffer, source) if file.kind == STATE else None
@@ -303,7 +303,7 @@ class DiskWriter:
             return cast(Saved, source.pieces[file.start if file.kind == KV else 0])
         if isinstance(source, int):
             save = cast(SavingTarget, self._model).save_kv
-            return cast(Saved | None, if_memory_allows(save, self._cache.kv_cache, source, file.end, file.start))
+            return cast(Saved | None, try_kv_transfer(save, self._cache.kv_cache, source, file.end, file.start))
         assert self._taps is not None
         store = self._taps.store.rows
         blocks = store.reshape(-1, BLOCK * store.shape[1])

@@ -1,9 +1,9 @@
 """Carries the prefix cache over when the target is reloaded on purpose, as when a machine joins or leaves a pipeline.
 
-`take_out` copies the cached *texts* (the prompt and answer of a request) from the old target into this machine's RAM.
-`put_in` adds them to the new target's prefix cache. A text that had a KV cache slot gets a slot again, and is copied
-there between later steps. The other texts stay in RAM, in the cache's *RAM tier*. The *taps*, which are the hidden
-states that a drafter reads, are stored outside the target and need no copy.
+`export_prefixes` copies the cached *texts* (the prompt and answer of a request) from the old target into this machine's
+RAM. `import_prefixes` adds them to the new target's prefix cache. A text that had a KV cache slot gets a slot again,
+and is copied there between later steps. The other texts stay in RAM, in the cache's *RAM tier*. The *taps*, which are
+the hidden states that a drafter reads, are stored outside the target and need no copy.
 
 Invariants:
 
@@ -100,7 +100,7 @@ def can_hand_over(target: ModelDescription) -> bool:
     return bool(target.layout) and target.saves_prefixes and not target.has_group_layout
 
 
-def take_out(
+def export_prefixes(
     model: Target,
     cache: PrefixCache,
     limits: HandOverLimits,
@@ -144,7 +144,7 @@ def take_out(
     return carried
 
 
-def put_in(carried: CarriedPrefixes, target: ModelDescription, cache: PrefixCache) -> list[CachedText]:
+def import_prefixes(carried: CarriedPrefixes, target: ModelDescription, cache: PrefixCache) -> list[CachedText]:
     """Add as many of the texts as fit to an empty cache, and return the added texts. This calls no other process."""
     if carried.layout != target.layout:
         if carried.texts:

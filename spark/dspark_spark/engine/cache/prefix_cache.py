@@ -20,7 +20,7 @@ Besides KV entries, a hit may need three things, and ends where one of them is m
 import math
 from typing import NamedTuple
 
-from dspark.models.message_ends import OPENING
+from dspark.models.message_ends import UNSTABLE_TAIL_TOKENS
 from dspark.models.saved import pool_slack
 from dspark.models.segments import Taps, Target
 from dspark_spark.drafting.kept_contexts import KeptContexts
@@ -317,7 +317,7 @@ class PrefixCache:
         if min(source.prompt_length, source.cached_tokens) - covered_tokens > self.hit_alignment:
             return False
         # Unrelated short prompts also differ in only one block. So a long answer gives way only to its own next turn.
-        old_messages = source.tokens[: max(0, source.prompt_length - OPENING)]
+        old_messages = source.tokens[: max(0, source.prompt_length - UNSTABLE_TAIL_TOKENS)]
         is_next_turn = len(text.tokens) > source.prompt_length and text.tokens[: len(old_messages)] == old_messages
         return is_next_turn or source.cached_tokens <= 3 * covered_tokens
 

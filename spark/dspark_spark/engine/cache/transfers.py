@@ -23,7 +23,7 @@ from dataclasses import dataclass, field
 from typing import Any, cast
 
 from dspark.models.segments import RecurrentTarget, SavingTarget, Target
-from dspark.process.hardware.device_health import if_memory_allows
+from dspark.process.hardware.device_health import try_kv_transfer
 from dspark_spark.engine.cache.pool import KVPool
 
 FREED_PIECES = 16
@@ -215,7 +215,7 @@ class TransferQueue:
     def _try_copy_piece(self, transfer: KvTransfer) -> set[Location]:
         """Copy the next piece. Return the locations that are lost if that fails."""
         try:
-            return set() if if_memory_allows(self._copy_piece, transfer) else self._fail(transfer)
+            return set() if try_kv_transfer(self._copy_piece, transfer) else self._fail(transfer)
         except ValueError:
             if not (isinstance(transfer.source, HostBuffer) and transfer.source.is_handed_over):
                 raise
@@ -226,7 +226,7 @@ class TransferQueue:
         lost: set[Location] = set()
         for link in [transfer for transfer in self.pending if transfer.is_link]:
             is_due = link in self.pending and not any(map(link.depends_on, self.pending[: self.pending.index(link)]))
-            if is_due and not if_memory_allows(self._make_link, link):
+            if is_due and not try_kv_transfer(self._make_link, link):
                 lost |= self._fail(link)
         return lost
 

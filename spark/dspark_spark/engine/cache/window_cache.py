@@ -11,7 +11,7 @@ positions too. Short texts therefore need no saved states.
 from typing import cast
 
 from dspark.models.segments import WindowTarget
-from dspark.process.hardware.device_health import if_memory_allows
+from dspark.process.hardware.device_health import try_kv_transfer
 from dspark_spark.drafting.tap_store import BLOCK
 from dspark_spark.engine.cache.index import CachedState, CachedText
 from dspark_spark.engine.cache.prefix_cache import PrefixHit
@@ -37,7 +37,7 @@ class WindowCache(StateCache):
         """Return a buffer with the window that ends at `position`, or None if memory does not suffice."""
         buffer = self.ram_tier.reserve_state(position)
         buffer.key = (source, position)
-        buffer.pieces[0] = if_memory_allows(cast(WindowTarget, self._model).save_state, self.kv_cache, slot, position)
+        buffer.pieces[0] = try_kv_transfer(cast(WindowTarget, self._model).save_state, self.kv_cache, slot, position)
         return None if buffer.pieces[0] is None else buffer
 
     def _find_transient_states(

@@ -44,7 +44,7 @@ class DraftAccount:
 
     def __init__(self, requests: int) -> None:
         self.pause_steps_left = 0
-        self.is_warm = False
+        self.is_past_first_round = False
         """Whether the trial is past its first round. That round updates the worker's context, so it is not counted."""
         self._credit_steps = TRIAL_CREDIT_STEPS / requests
         self._balance_steps = self._credit_steps
@@ -76,8 +76,8 @@ class DraftAccount:
 
     def record_gain(self, gain_steps: float) -> None:
         """Record the time that a round with drafts has saved, which may be negative. Pause if the credit is spent."""
-        if not self.is_warm:
-            self.is_warm = True
+        if not self.is_past_first_round:
+            self.is_past_first_round = True
             return
         self._rounds_until_stall_is_forgiven -= 1
         if gain_steps < -STALL_LOSS_STEPS and self._rounds_until_stall_is_forgiven <= 0:
@@ -97,4 +97,4 @@ class DraftAccount:
         self.pause_steps_left = min(max(self._next_pause_steps, steps_for_debt), MAX_PAUSE_STEPS)
         self._next_pause_steps = min(2 * self._next_pause_steps, MAX_PAUSE_STEPS)
         self._balance_steps = self._credit_steps * max(MIN_CREDIT_SHARE, MIN_PAUSE_STEPS / self._next_pause_steps)
-        self.is_warm = False
+        self.is_past_first_round = False

@@ -143,7 +143,7 @@ class DepthPlanner:
         max_batch_tokens: the most tokens that one verification pass can have.
         measure: times a forward pass over a number of tokens. See `make_forward_timer` and `change_target`.
         in_passes: whether the drafter is autoregressive, so that each draft needs a forward pass of the drafter.
-        even_passes: whether the time of a target pass depends only on its size, which is not so with MoE.
+        has_constant_pass_time: whether the time of a target pass depends only on its size, which is not so with MoE.
         reuses_graph: whether a change of the batch's size slows the target's next passes.
         verifies_separately: whether each request with drafts takes the target a pass of its own.
     """
@@ -155,12 +155,12 @@ class DepthPlanner:
         measure: Callable[[int], float] | None,
         *,
         in_passes: bool = False,
-        even_passes: bool = True,
+        has_constant_pass_time: bool = True,
         reuses_graph: bool = False,
         verifies_separately: bool = False,
     ) -> None:
         self._is_autoregressive = in_passes
-        self._even_passes = even_passes
+        self._has_constant_pass_time = has_constant_pass_time
         self._reuses_graph = reuses_graph
         self._verifies_separately = verifies_separately
         self._max_batch_tokens = max_batch_tokens
@@ -407,7 +407,7 @@ class DepthPlanner:
             stats.sampling_times_s.append(timing.sample_s / timing.batch_tokens)
         if timing.draft_s is None or stats.account.is_paused:
             return
-        if stats.account.is_warm and not timing.has_prefill:
+        if stats.account.is_past_first_round and not timing.has_prefill:
             stats.draft_times.observe(timing.depth, timing.draft_s)
             stats.timed_rounds += 1
 
@@ -448,7 +448,7 @@ class DepthPlanner:
                 self._max_batch_tokens,
                 self._measure,
                 self.stored_profile,
-                even_passes=self._even_passes,
+                has_constant_pass_time=self._has_constant_pass_time,
                 reuses_graph=self._reuses_graph,
                 verifies_separately=self._verifies_separately,
             )

@@ -25,7 +25,7 @@ from dspark.sampling.grammar import GrammarError
 from dspark.sampling.stopping_rules import EarlyStop, StepCurve, StepLoad, admit, best_budget, survivals
 from dspark_proto import Lane
 from dspark_spark.drafting.proposals import Proposal
-from dspark_spark.engine.batch import ForwardBatch, width
+from dspark_spark.engine.batch import ForwardBatch, count_decode_rows
 from dspark_spark.engine.grammar_drafts import mark_step_saving_drafts
 from dspark_spark.engine.sequence import Sequence as Request
 
@@ -45,7 +45,7 @@ def cut_proposals(
     seeds: set[int] = set()
     batch_tokens = 0
     for sequence, lookup_draft in batch.decoding:
-        batch_tokens += width(lookup_draft)
+        batch_tokens += count_decode_rows(lookup_draft)
         proposal = proposals.get(sequence.slot)
         if proposal is None:
             continue

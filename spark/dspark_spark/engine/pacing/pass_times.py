@@ -59,9 +59,9 @@ PASSES_BEFORE_REPLAY = 2
 class PassTimes:
     """The profile of the forward pass, and the fitted curves. `measure` runs a pass of some size, and returns its time.
 
-    The keywords are those of the target's `ModelDescription`. `even_passes` is False for a MoE model, where each number
-    of requests has its own curve, because the tokens of one request share more experts than those of different
-    requests. `verifies_separately` says that each request with drafts needs its own pass.
+    The keywords are those of the target's `ModelDescription`. `has_constant_pass_time` is False for a MoE model, where
+    each number of requests has its own curve, because the tokens of one request share more experts than those of
+    different requests. `verifies_separately` says that each request with drafts needs its own pass.
     """
 
     def __init__(
@@ -70,14 +70,14 @@ class PassTimes:
         measure: Callable[[int], float],
         stored: StoredProfile | None = None,
         *,
-        even_passes: bool = True,
+        has_constant_pass_time: bool = True,
         reuses_graph: bool = False,
         verifies_separately: bool = False,
     ) -> None:
         self._max_batch_tokens = max_batch_tokens
         self._measure = measure
         self._stored = stored
-        self._even_passes = even_passes
+        self._has_constant_pass_time = has_constant_pass_time
         self._reuses_graph = reuses_graph
         self._verifies_separately = verifies_separately
         self._curves: dict[int, _FittedCurve] = {}
@@ -161,8 +161,8 @@ class PassTimes:
         is_separate = self._verifies_separately and requests > 1
         if is_separate:
             sizes |= {requests, 2 * requests}  # between them, each draft adds a pass
-        noise = self._profile_noise.estimate() if self._even_passes else ASSUMED_NOISE
-        fit = CurveFit(sorted(sizes), self._fastest_s, noise, is_moe=not self._even_passes)
+        noise = self._profile_noise.estimate() if self._has_constant_pass_time else ASSUMED_NOISE
+        fit = CurveFit(sorted(sizes), self._fastest_s, noise, is_moe=not self._has_constant_pass_time)
         if is_separate:
             one_pass = StepCurve(fit.seconds())
             fit.move_to({size: _separate_passes_s(one_pass, requests, size) for size in sizes})
@@ -199,7 +199,7 @@ class PassTimes:
         self._curve_for(requests).rebuild_after(STEPS_PER_REBUILD - 1)
 
     def _curve_for(self, requests: int) -> _FittedCurve:
-        if self._even_passes and not self._verifies_separately:
+        if self._has_constant_pass_time and not self._verifies_separately:
             requests = 1
         if requests not in self._curves:
             self._curves[requests] = _FittedCurve(self._fit_profile(requests))

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from itertools import accumulate, takewhile
 from operator import mul
 
-from dspark.sampling.dyadic import CertainRows
+from dspark.sampling.dyadic import OneHotRows
 from dspark.sampling.stopping_rules import StepCurve
 from dspark_spark.drafting.proposals import Proposal
 from dspark_spark.engine.prompt_lookup.proposer import LookupDrafts
@@ -105,7 +105,7 @@ def choose_depth_by_survival(offer: LookupDrafts, min_survival: float) -> int:
 def make_proposal(offer: LookupDrafts, depth: int) -> Proposal:
     """Return the first `depth` drafts as a proposal, in which each has probability 1."""
     tokens = list(offer.tokens[:depth])
-    return Proposal(tokens, CertainRows(tokens), from_lookup=True)
+    return Proposal(tokens, OneHotRows(tokens), from_lookup=True)
 
 
 def _survivals(offer: LookupDrafts, min_survival: float) -> Iterator[float]:

@@ -83,7 +83,7 @@ class EncoderRoutes(StatusRoutes):
     async def tokenize(self, request: Request) -> Response:
         """Return the token ids of a text, by which a client can keep its inputs within the limit."""
         fields = await read_model(request, TokenizeRequest, self.settings.max_body_bytes)
-        admission.checked_model(self.engine, self.settings, fields.model)
+        admission.check_model_name(self.engine, self.settings, fields.model)
         if fields.prompt is None or fields.messages is not None:
             raise bad_request(f"prompt: give a text, since {self.kind.value} takes no messages", "prompt")
         max_context = self.engine.max_context
@@ -134,7 +134,7 @@ class EmbeddingRoutes(EncoderRoutes):
     async def embeddings(self, request: Request) -> Response:
         """Compute a vector for each input."""
         fields = await read_model(request, EmbeddingRequest, self.settings.max_body_bytes, refusals.EMBEDDINGS)
-        model = admission.checked_model(self.engine, self.settings, fields.model)
+        model = admission.check_model_name(self.engine, self.settings, fields.model)
         admission.require_engine(self.engine, self.settings)
         if (fields.dimensions or 0) > self.engine.dimensions:
             message = f"dimensions: give at most {self.engine.dimensions}, which is the size of this model's vectors"
@@ -165,7 +165,7 @@ class CrossEncoderRoutes(EncoderRoutes):
     async def rerank(self, request: Request) -> Response:
         """Sort documents by their relevance to a query."""
         fields = await read_model(request, RerankRequest, self.settings.max_body_bytes, refusals.RERANK)
-        model = admission.checked_model(self.engine, self.settings, fields.model)
+        model = admission.check_model_name(self.engine, self.settings, fields.model)
         admission.require_engine(self.engine, self.settings)
         if fields.instruction:
             raise unsupported_parameter("instruction", remedy="a cross-encoder reads only the query and a document")

@@ -16,7 +16,7 @@ from dspark_spark.requests.generation_fields import GenerationFields
 from dspark_spark.requests.prompts import Ids
 from dspark_spark.requests.sampling_parameters import max_prompt_tokens
 from dspark_spark.requests.text_limit import TextLimit
-from dspark_spark.requests.tokenizer import ServingTokenizer, spelled
+from dspark_spark.requests.tokenizer import ServingTokenizer, decode_with_special
 
 NO_FIM_TOKENS = "this model has no tokens to fill in the middle; serve one that has, such as Granite or Qwen2.5-Coder"
 
@@ -143,4 +143,5 @@ def find_fim_tokens(tokenizer: ServingTokenizer) -> FimTokens | None:
 def _find_single_tokens(tokenizer: ServingTokenizer, texts: Iterable[str]) -> dict[str, int]:
     """Return the id of each of `texts` that is a single token. Not every vocabulary flags FIM tokens as special."""
     encoded = {text: tokenizer.encode(text, False) for text in texts}
-    return {text: ids[0] for text, ids in encoded.items() if len(ids) == 1 and spelled(tokenizer, ids) == text.encode()}
+    single_ids = {text: ids for text, ids in encoded.items() if len(ids) == 1}
+    return {text: ids[0] for text, ids in single_ids.items() if decode_with_special(tokenizer, ids) == text.encode()}

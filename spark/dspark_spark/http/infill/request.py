@@ -44,8 +44,8 @@ class InfillRequest(generation_fields.GenerationFields):
         f'a list of at most {_MAX_FIELDS} names, such as "content" or "timings/prompt_n"'
     )
 
-    def asked_tokens(self) -> int | None:
-        return super().asked_tokens() if self.n_predict is None or self.n_predict < 0 else self.n_predict
+    def requested_max_tokens(self) -> int | None:
+        return super().requested_max_tokens() if self.n_predict is None or self.n_predict < 0 else self.n_predict
 
     def normalized(self) -> Self:
         """Return a copy in which llama.cpp's seed and penalty are converted to the fields that all routes share."""

@@ -21,7 +21,7 @@ from dspark_spark.requests import preparation
 from dspark_spark.requests.errors import bad_request, clip, json_response
 from dspark_spark.requests.prompts import Ids, TokenizedPrompt, tokenize_kept_part
 from dspark_spark.requests.text_limit import TextLimit
-from dspark_spark.requests.tokenizer import spelled
+from dspark_spark.requests.tokenizer import decode_with_special
 
 _SYSTEM_PROMPT = (
     "Judge whether the Document meets the requirements based on the Query and the Instruct provided. "
@@ -75,7 +75,8 @@ class _PairPrompts:
         kept_count = min(len(ids), limit.kept_tokens or len(ids))
         may_cut_to_fit = limit.kept_tokens is not None and limit.kept_tokens <= limit.fitting_tokens
         while kept_count <= limit.fitting_tokens:
-            kept_text = text if kept_count == len(ids) else spelled(tokenizer, ids[:kept_count]).decode(errors="ignore")
+            is_whole = kept_count == len(ids)
+            kept_text = text if is_whole else decode_with_special(tokenizer, ids[:kept_count]).decode(errors="ignore")
             prompt = self._render(kept_text)
             # Within the prompt, a text may have a few more tokens than it has alone.
             excess_tokens = len(prompt.ids) - self._overhead_tokens - limit.fitting_tokens

@@ -173,8 +173,8 @@ class ResponseRequest(generation_fields.GenerationFields):
     truncation: Literal["auto", "disabled"] | None = optional('"auto" or "disabled"')
     chat_template_kwargs: field_types.Variables = None
 
-    def asked_tokens(self) -> int | None:
-        return self.max_output_tokens or super().asked_tokens()
+    def requested_max_tokens(self) -> int | None:
+        return self.max_output_tokens or super().requested_max_tokens()
 
     def top_count(self) -> int | None:
         return (self.top_logprobs or 0) if self.top_logprobs or _INCLUDE_LOGPROBS in (self.include or ()) else None

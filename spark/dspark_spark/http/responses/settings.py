@@ -29,7 +29,7 @@ def begin_response(head: ReplyHead, fields: ResponseRequest, params: SamplingPar
         created_at=head.created,
         model=head.model,
         instructions=fields.instructions,
-        max_output_tokens=fields.asked_tokens(),
+        max_output_tokens=fields.requested_max_tokens(),
         temperature=params.temperature,
         top_p=params.top_p,
         presence_penalty=params.presence_penalty,

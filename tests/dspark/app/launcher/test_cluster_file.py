@@ -42,7 +42,7 @@ def commands(cluster, **site):
 
 
 def parsed(command):
-    name, *words = command.words[4:]
+    name, *words = command.argv[4:]
     return typer.main.get_command(app).commands[name].make_context(name, words).params
 
 
@@ -169,7 +169,7 @@ def test_a_drafter_at_the_top_is_that_of_the_pools(cluster):
 
 
 def speculative(command):
-    return json.loads(command.words[command.words.index("--speculative-config") + 1])
+    return json.loads(command.argv[command.argv.index("--speculative-config") + 1])
 
 
 @pytest.mark.parametrize(
@@ -221,7 +221,7 @@ def test_a_group_that_copies_leaves_the_pools_to_the_others(cluster, engine, con
     described = cluster(f"groups: {groups}\nworkers: {{p: {{drafter: small}}}}")
     made = commands(described)
     assert (speculative(made["g"]), speculative(made["h"])) == (config, {"model": "small"})
-    assert "--workers-file" not in made["g"].words
+    assert "--workers-file" not in made["g"].argv
     assert described.drafters(described.services["g"]) == described.workers_of(described.services["g"]) == []
 
 
@@ -235,7 +235,7 @@ def test_a_vllm_group(tmp_path, monkeypatch):
     monkeypatch.setattr(os, "execv", lambda program, words: started.append(words))
     monkeypatch.setenv("VLLM_API_KEY", "")
     for role in ("main.rank0", "main.rank1"):
-        vllm_role.main([str(tmp_path / "keys") if "api-keys" in word else word for word in made[role].words[4:]])
+        vllm_role.main([str(tmp_path / "keys") if "api-keys" in word else word for word in made[role].argv[4:]])
     assert ["--headless" in words for words in started] == [False, True]
     assert os.environ["VLLM_API_KEY"] == "the-only-key-in-clear"
     options = json.loads(started[0][started[0].index("--speculative-config") + 1])["speculator_options"]
@@ -259,9 +259,9 @@ def test_the_examples_keys_for_a_requantised_copy_of_v41(tmp_path):
     (tmp_path / "v41.yaml").write_text(json.dumps(yaml.safe_load(text) | keys))
     found = read(tmp_path / "v41.yaml")
     made = commands(found)
-    assert "/home/u/models/v41-copy" in made["main.rank0"].words
+    assert "/home/u/models/v41-copy" in made["main.rank0"].argv
     assert speculative(made["main.rank0"])["speculator_options"]["target"] == official
-    assert official in made["pool-0"].words
+    assert official in made["pool-0"].argv
     # Else preflight would find two targets, and a drafter that it cannot read.
     asked = [
         Preflight(found, {})._build_questions(service, service.placements[0][0]) for service in found.services.values()
@@ -287,7 +287,7 @@ def test_engine_names_vllm_or_what_computes_in_dspark(cluster):
     groups = "{g: {engine: packed}, h: {engine: dspark, port: 0}, v: {engine: vllm, port: 0}}"
     made = commands(cluster(f"engine: torch\ngroups: {groups}\nworkers: {{p: {{}}}}"))
     assert [parsed(made[role])["engine"] for role in ("g", "h", "p-0")] == ["packed", "torch", "torch"]
-    assert "torch" not in made["v"].words
+    assert "torch" not in made["v"].argv
 
 
 def test_a_plugin_counts_on_the_slots_that_a_worker_has_by_default(cluster, monkeypatch):
@@ -295,7 +295,7 @@ def test_a_plugin_counts_on_the_slots_that_a_worker_has_by_default(cluster, monk
     served = []
     monkeypatch.setattr(cores, "prepare", lambda chosen: None)
     monkeypatch.setattr(worker_setup, "serve_drafts", served.append)
-    result = CliRunner().invoke(app, made["p-0"].words[4:])
+    result = CliRunner().invoke(app, made["p-0"].argv[4:])
     assert result.exit_code == 0, result.output
     assert speculative(made["g"])["speculator_options"]["worker_slots"] == served[0].slots
 

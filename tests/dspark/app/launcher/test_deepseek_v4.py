@@ -41,11 +41,11 @@ def test_the_example_gives_both_ends_the_drafter_and_each_rank_a_gpu():
     commands = {role: layout.command(one, rank) for one in cluster.replicas for rank, role in enumerate(one.roles)}
     assert commands.keys() == {"main", "main-lender-0", "pool-0.rank0", "pool-0.rank1"}
     for role in ("main", "pool-0.rank0", "pool-0.rank1"):
-        words = " ".join(commands[role].words)
+        words = " ".join(commands[role].argv)
         assert "unsloth/DeepSeek-V4-Flash-0731-GGUF:UD-Q4_K_XL" in words
         assert "deepseek-ai/DeepSeek-V4-Flash-0731" in words
-    assert "cuda:0" in commands["pool-0.rank0"].words
-    assert "cuda:1" in commands["pool-0.rank1"].words
+    assert "cuda:0" in commands["pool-0.rank0"].argv
+    assert "cuda:1" in commands["pool-0.rank1"].argv
 
 
 @pytest.mark.parametrize("example", ["deepseek-v4-gguf.yaml", "two-sparks.yaml"])

@@ -17,7 +17,7 @@ pytestmark = pytest.mark.system
 def found(user, service, **fields):
     """What preflight learns of a service's drafters."""
     cluster = read(user.write(**fields))
-    return inspection._drafters(Preflight(cluster, {})._build_questions(cluster.services[service], "local"))
+    return inspection._inspect_drafters(Preflight(cluster, {})._build_questions(cluster.services[service], "local"))
 
 
 @pytest.mark.parametrize("service", ["main", "pool"])
@@ -31,7 +31,7 @@ def test_preflight_looks_at_the_drafter_that_the_roles_will_choose(user, sibling
     assert "smollm2-135m-instruct" in chosen("embedded")["usual drafter"]["directory"]
     assert "too small to gain from a draft model" in chosen(user.pair.target)["usual drafter"]["error"]
     small = str(sibling_pair.drafter)
-    monkeypatch.setattr(drafter_choice, "small_models", lambda target: [SiblingDraftModel(small, 1, ())])
+    monkeypatch.setattr(drafter_choice, "list_draft_models", lambda target: [SiblingDraftModel(small, 1, ())])
     assert chosen(user.pair.target)[small]["digest"] == open_target(small).identity()
 
 

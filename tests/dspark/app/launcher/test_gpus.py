@@ -78,7 +78,7 @@ def commands(cluster, count):
 def test_replicas_share_out_the_gpus_that_the_file_shows_them(user):
     pool = {"replicas": 3, "env": {nvidia.VISIBLE: "2,3"}}
     found = commands(read(user.write(device="cuda", workers={"pool": pool})), 4)
-    assert [dict(pairwise(one.words))["--device"] for one in found] == ["cuda:0", "cuda:0", "cuda:1", "cuda:0"]
+    assert [dict(pairwise(one.argv))["--device"] for one in found] == ["cuda:0", "cuda:0", "cuda:1", "cuda:0"]
 
 
 def test_replicas_of_vllm_begin_at_their_own_gpus(user, cards, started):
@@ -88,7 +88,7 @@ def test_replicas_of_vllm_begin_at_their_own_gpus(user, cards, started):
         read(user.write(device="cuda", groups={"g": {"engine": "vllm", "ranks": 2, "replicas": 2}})), 4
     ):
         os.environ.update(command.env)
-        started(command.words)
+        started(command.argv)
         firsts.append(nvidia.visible()[:2])
     assert firsts == [["0", "1"], ["2", "3"]]
 
@@ -145,7 +145,9 @@ def test_weights_are_counted_in_the_16_bits_of_a_gpu(user):
     demands = {"options": {"device": "cuda", "dtype": "bf16"}}
     for name in (str(user.pair.target), "embedded"):
         numbers = sum(one.numel() for _, one in read_weights(open_target(name)))
-        assert inspection._target(name, "spark", 1, False, demands)["gpu_bytes"] == pytest.approx(2 * numbers, rel=0.02)
+        assert inspection._inspect_target(name, "spark", 1, False, demands)["gpu_bytes"] == pytest.approx(
+            2 * numbers, rel=0.02
+        )
 
 
 @pytest.mark.parametrize(

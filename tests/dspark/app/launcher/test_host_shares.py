@@ -37,7 +37,7 @@ def test_groups_are_counted_by_machine_and_apart_from_workers(user, backend, cou
 
 @pytest.mark.parametrize(("setting", "threads"), [("", "2"), ("threads: 5", "5")])
 def test_ranks_divide_their_replicas_cores(user, setting, threads):
-    words = commands(user, f"groups: {{x: {{ranks: 2, replicas: 3}}}}\n{setting}")["x-0"].words
+    words = commands(user, f"groups: {{x: {{ranks: 2, replicas: 3}}}}\n{setting}")["x-0"].argv
     assert words[words.index("--threads") + 1] == threads
 
 

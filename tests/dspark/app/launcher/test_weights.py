@@ -25,7 +25,7 @@ def other(model):
 
 @pytest.mark.parametrize("kind", [SPARK, VLLM, WORKER])
 def test_only_a_worker_is_not_told_apart_by_a_single_weight(kind, model, other):
-    first, second = (inspection._target(str(folder), kind, 1, False) for folder in (model, other))
+    first, second = (inspection._inspect_target(str(folder), kind, 1, False) for folder in (model, other))
     assert first["digest"] == second["digest"]
     assert (first == second) == (kind == WORKER)
 

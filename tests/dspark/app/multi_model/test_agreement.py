@@ -23,7 +23,7 @@ from dspark.hub import ollama
 from dspark.hub.spellings import list_spellings
 from dspark.models.engines.llama_cpp import library
 from dspark.targets import source
-from dspark_spark.http.admission import checked_model
+from dspark_spark.http.admission import check_model_name
 from dspark_spark.http.settings import EndpointSettings
 from dspark_spark.requests.errors import ApiError
 from tests.dspark.app.multi_model.stores import cache_files, gguf_header
@@ -130,7 +130,7 @@ def list_single_servers_that_accept(name, served_names):
     for served_name in served_names:
         settings = EndpointSettings(model_spellings=list_spellings(served_name))
         try:
-            checked_model(SimpleNamespace(model_name=served_name), settings, name)
+            check_model_name(SimpleNamespace(model_name=served_name), settings, name)
         except ApiError:
             continue
         accepting.append(served_name)

@@ -232,9 +232,9 @@ def test_a_folder_does_not_take_over_the_recorded_name_of_a_server(machine, monk
     machine.write_checkpoint(Path("acme/tiny"))
     instance = registry.ServerInstance(machine.home, registry.InstanceRecord(pid=1, port=1, url="", target="acme/tiny"))
     put(machine.home / loaded_model.STAMPS_FILE, json.dumps(loaded_model.stamp_model_files(snapshot)))
-    monkeypatch.setattr(registry, "known", lambda: [instance])
-    assert control.matching("./acme/tiny") == []
-    assert control.matching(str(snapshot)) == [instance]
+    monkeypatch.setattr(registry, "list_recorded_servers", lambda: [instance])
+    assert control.find_servers("./acme/tiny") == []
+    assert control.find_servers(str(snapshot)) == [instance]
     assert not instance.serves("./acme/tiny")
     assert not loaded_model.is_outdated(instance)
 

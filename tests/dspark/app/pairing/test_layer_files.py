@@ -63,7 +63,7 @@ def test_a_guest_downloads_only_its_layers_and_only_the_new_ones_when_a_cut_move
     def list_pieces(layers):
         return set(files.build_task(layers).target_files[0].pieces)
 
-    header_bytes = min(offset for offset, _ in task_files.places_in(source.path).values())
+    header_bytes = min(offset for offset, _ in task_files.tensor_byte_ranges(source.path).values())
     assert files.build_task(range(15)).size - header_bytes == pytest.approx(15 * layer_bytes, rel=0.01)
     assert sum(piece.size for piece in list_pieces(range(2, 17)) - list_pieces(range(15))) <= 2.01 * layer_bytes
     assert files.build_task(None).size == source.path.stat().st_size

@@ -186,7 +186,7 @@ def test_each_refusal_of_a_download_leads_to_a_smaller_part():
     sizes = []
     while layout := planner.choose([machine]):
         sizes.append(planner.count_file_bytes(machine, layout))
-        machine = planner.after_refusal(machine, layout, "its disk is full")
+        machine = planner.lower_disk_estimate(machine, layout, "its disk is full")
     assert sizes[0] == SIZES.file_bytes
     assert sizes == sorted(set(sizes), reverse=True)
     assert "its disk is full" in planner.find_disk_faults([machine])["laptop"]

@@ -240,7 +240,7 @@ def test_a_batch_on_a_device_has_the_launches_of_one_request_and_its_drafts(case
         gpu.reset()
         network.write_context(memory, taps, owners, positions)
         hidden = network.blocks(memory, slots, ends, slots + 5, 23)[:, 2]
-        logits, _ = network.steer(network.base_logits(hidden), hidden, slots, None)
+        logits, _ = network.condition_on_previous(network.base_logits(hidden), hidden, slots, None)
         return gpu.reset(), logits.cpu()
 
     directory = made(case)[1]
@@ -264,8 +264,8 @@ def test_a_workers_round_in_graphs_drafts_what_the_host_drafts(case, made, targe
             loading = LoadSettings(device, "fp32", 5, 48)
             spec = kind.read(str(directory), source.config)
             drafting = DraftedRounds(kind.load(directory, source, loading), spec, loading)
-            proposals.append(drafting.mixed(4, 5))
-    assert drafting.sampler.eager_because is None
+            proposals.append(drafting.draft_random_batches(4, 5))
+    assert drafting.sampler.eager_reason is None
     assert max(distance(*pair) for pair in zip(*proposals, strict=True)) < 1e-3
 
 

@@ -211,7 +211,7 @@ def test_a_ring_buffer_gives_the_bits_of_a_cache_that_keeps_everything(windows, 
 
     in_rings = run(random_drafter(windows=windows, window_slides=slides, causal=(1,)))
     whole = random_drafter(windows=windows, window_slides=slides, causal=(1,))
-    monkeypatch.setattr(DrafterConfig, "tail", None)
+    monkeypatch.setattr(DrafterConfig, "sliding_window", None)
     whole._network.config = replace(whole._network.config, ring_spare_tokens=2048)
     assert in_rings == run(whole)
 

@@ -86,13 +86,13 @@ def raw(array, dtype="F32"):
 
 def in_floats(c):
     """Each tensor is a function of its name."""
-    return {name: raw(values(name, entry.shape)) for name, entry in tensors.table(c).items()}
+    return {name: raw(values(name, entry.shape)) for name, entry in tensors.expected_tensors(c).items()}
 
 
 def as_published(c, without=()):
     """Random codes and scales, which give matrices of the size of `values`."""
     stored = {}
-    for name, entry in tensors.table(c).items():
+    for name, entry in tensors.expected_tensors(c).items():
         if name in without:
             continue
         if entry.format in ("F32", "BF16"):

@@ -156,7 +156,7 @@ def drafter_fields(architecture):
 def construct_drafter(architecture):
     """Return the drafter's config and tensors. Those that stay random have the published formats, FP8 and FP4."""
     sizes = config.from_json(drafter_fields(architecture), 3)
-    table = tensors.table(sizes)
+    table = tensors.expected_tensors(sizes)
     weights = {name: np.zeros(entry.shape) for name, entry in table.items() if "hc_" in name or "markov" in name}
     for stage in range(3):
         weights[f"mtp.{stage}.ffn_norm.weight"] = np.full(HIDDEN, _RANDOM_PART)

@@ -101,7 +101,7 @@ def first_logits(target, drafter=None, **others):
 
 def test_the_table_has_the_tensors_and_bytes_of_the_published_shards():
     """Their index lists 4,705 tensors of the drafter, and the five shards weigh 12,981,736,760 bytes with headers."""
-    table = tensors.table(config.from_json(FLASH, 3))
+    table = tensors.expected_tensors(config.from_json(FLASH, 3))
     stored = [part for name, entry in table.items() for part in tensors.in_file(name, entry).values()]
     size = sum(np.prod(shape) * {"F32": 4, "BF16": 2}.get(dtype, 1) for dtype, shape in stored)
     assert len(stored) - 2 == 4705
@@ -116,7 +116,7 @@ def test_worker_plugin_and_verifier_agree_on_the_targets_own_drafter(model):
     assert needs_worker(SpeculativeConfig(), str(model), open_outline(str(model)))
     assert choose(SpeculativeConfig(), str(model), print)[0].model == str(model)
     found = resolve(SpeculativeConfig(method="dspark"), str(model), open_outline(str(model)).config)
-    assert (found.directory, found.depth, found.config.tail) == (model, 5, 8)
+    assert (found.directory, found.depth, found.config.sliding_window) == (model, 5, 8)
     facts = json.loads(CliRunner().invoke(app, ["conformance", "facts", "--target", str(model)]).stdout)
     assert facts["compatibility"]["draft_identity"] == offer.compatibility.draft_identity
 
@@ -351,7 +351,7 @@ def test_what_cannot_work_is_refused_before_any_shard_comes(served):
 def test_preflight_compares_the_drafter_and_brings_it_only_to_workers(served, model):
     def looked_at(target, kind):
         wanted = {"kind": kind, "ranks": 1, "target": str(target), "whole": False, "drafters": [], "chooses": True}
-        return inspection._drafters(wanted)["usual drafter"]
+        return inspection._inspect_drafters(wanted)["usual drafter"]
 
     digest = hello(model).compatibility.draft_identity
     assert (looked_at("org/Tiny", "vllm"), served.wholes) == ({"digest": digest, "tap_layers": [1, 2, 3]}, {})
@@ -359,5 +359,5 @@ def test_preflight_compares_the_drafter_and_brings_it_only_to_workers(served, mo
     assert (worker["digest"], sorted(served.wholes)) == (digest, WORKERS_SHARDS)
     assert worker["bytes"] == pytest.approx(served.wholes.total(), rel=0.05)
     assert looked_at(model, "worker") == worker | {"directory": str(model)}
-    on_gpus = inspection._target(str(model), "vllm", 2, False)["gpu_bytes"]
+    on_gpus = inspection._inspect_target(str(model), "vllm", 2, False)["gpu_bytes"]
     assert on_gpus == sum(len(data) for name, data in served.files.items() if "model-" < name < WORKERS_SHARDS[2])

@@ -100,7 +100,11 @@ MISTAKES = {
     ),
     "no limit": (weights, "Gating(limit)", "Gating()"),
     "rotating halves": (stage, "(-1, 2)).flip(-1)", "(-1, 2, 8)).flip(-2).flatten(-2)"),
-    "a window of 7": (network, "self._ring_indices >= ends[:, None]", "self._ring_indices == ends[:, None] % c.tail"),
+    "a window of 7": (
+        network,
+        "self._ring_indices >= ends[:, None]",
+        "self._ring_indices == ends[:, None] % c.sliding_window",
+    ),
     "no inverse rotation": (stage, "self(heads, -1)", "heads"),
     "the block one position late": (network, "ends[:, None] + self._rows", "ends[:, None] + self._rows + 1"),
     "no second norm on q": (stage, "if c.design.normalises_queries", "if False"),
@@ -241,9 +245,9 @@ def test_requests_of_a_batch_and_of_a_used_slot_do_not_touch_each_other():
 
 
 @pytest.mark.parametrize("fields", [CODED, CODED_V41], ids=["V4", "V4.1"])
-@pytest.mark.parametrize("fewer", [{"dtype": torch.bfloat16}, {"narrow": True}], ids=["bf16", "packed"])
+@pytest.mark.parametrize("fewer", [{"dtype": torch.bfloat16}, {"int8_activations": True}], ids=["bf16", "packed"])
 def test_fewer_bits_stay_near_fp32(fields, fewer):
-    if "narrow" in fewer and not on_cpu.takes_experts():
+    if "int8_activations" in fewer and not on_cpu.takes_experts():
         pytest.skip("needs the compiled library")
     stored = as_published(c := config.from_json(fields, 3))
     exact, near = (block_after(V4Network(c, stored, **options), 20)[0] for options in ({}, fewer))
@@ -255,7 +259,7 @@ def test_fewer_bits_stay_near_fp32(fields, fewer):
 def a_round(net, memory, taps, slots, positions, ends):
     net.write_context(memory, taps, slots, positions)
     hidden = net.blocks(memory, slots, ends, slots, 8)
-    logits, _ = net.steer(net.base_logits(hidden)[:, 0], hidden[:, 0], slots, None)
+    logits, _ = net.condition_on_previous(net.base_logits(hidden)[:, 0], hidden[:, 0], slots, None)
     return torch.cat([logits, net.confidence_logits(hidden[:, 0], slots)[:, None]], 1)
 
 

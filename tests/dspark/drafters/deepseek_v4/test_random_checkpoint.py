@@ -13,7 +13,7 @@ pytestmark = pytest.mark.system
     ("fields", "published"), [(random_v4.FLASH, 12_981_736_760), (random_v4.FLASH_V41, 10_580_825_704)]
 )
 def test_the_full_size_is_that_of_the_published_shards(fields, published):
-    table = tensors.table(config.from_json(fields, random_v4.STAGES))
+    table = tensors.expected_tensors(config.from_json(fields, random_v4.STAGES))
     size = sum(random_v4.size_in_file(name, entry) for name, entry in table.items())
     assert 0 < published - size < 1_000_000  # their headers
 

@@ -16,7 +16,7 @@ from tests.dspark.parallel.threads import leading
 pytestmark = pytest.mark.system
 
 SIZES, SIZES_V41 = (
-    replace(config.from_json(fields, 3), vocab_size=288, draft_vocab_size=288, noise_token_id=287, tail=4)
+    replace(config.from_json(fields, 3), vocab_size=288, draft_vocab_size=288, noise_token_id=287, sliding_window=4)
     for fields in (CODED, CODED_V41)
 )
 

@@ -67,14 +67,15 @@ def test_a_worker_takes_the_same_and_the_whole_model_stays_a_draft_model(dense):
 def test_a_launcher_finds_it_on_a_host(dense):
     wanted = {"target": str(dense), "chooses": True, "whole": False, "kind": WORKER, "ranks": 1, "method": "mtp"}
     wanted["drafters"] = []
-    assert inspection._drafters(wanted)["usual drafter"].keys() == {"digest", "bytes", "gpu_bytes", "tap_layers"}
-    assert "runs on one rank" in inspection._drafters(wanted | {"ranks": 2})["usual drafter"]["error"]
+    facts = inspection._inspect_drafters(wanted)["usual drafter"]
+    assert facts.keys() == {"digest", "bytes", "gpu_bytes", "tap_layers"}
+    assert "runs on one rank" in inspection._inspect_drafters(wanted | {"ranks": 2})["usual drafter"]["error"]
 
     # A head has no directory of its own, so the check of the options must open it by name.
     demands = {"kind": WORKER, "ranks": 1, "context": 0, "depth": None, "method": "mtp", "options": {}}
     wanted |= {"keys": {}, "demands": demands}
     for choice in ({}, {"chooses": False, "drafters": ["mtp"]}):
-        assert inspection._service(wanted | choice, "salt")["options"] == {}
+        assert inspection._inspect_service(wanted | choice, "salt")["options"] == {}
 
 
 def test_a_gguf_without_its_head_gets_a_hint(dense, tmp_path):
@@ -95,7 +96,7 @@ def test_a_fine_tune_without_a_head_gets_copies_or_the_originals(dense, tmp_path
 
 
 def test_an_engine_without_the_tap_passes_the_head_over(dense):
-    sizes = ModelDescription(64, 288, 4, False, max_context=64, even_passes=True, position_bytes=1)
+    sizes = ModelDescription(64, 288, 4, False, max_context=64, has_constant_pass_time=True, position_bytes=1)
     drafter, said = chosen(dense, outline=SourceOutline(open_target(str(dense)), sizes))
     assert drafter is None
     assert "MTP head is not used, because its engine" in said

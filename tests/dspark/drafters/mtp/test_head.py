@@ -6,7 +6,7 @@ import torch
 
 from dspark.app.doctor.drafted_rounds import GREEDY, SPARSE
 from dspark.drafters.kind import DraftChain
-from dspark.drafters.small_model.shortlist import RECENT, Shortlists
+from dspark.drafters.small_model.shortlist import RECENT_TOKENS, Shortlists
 from dspark.random_models import tiny_hybrid
 from dspark.sampling.philox import Keys
 from dspark_workers.chain import ChainSampler, ProposalBuilder
@@ -187,4 +187,4 @@ def test_only_a_large_vocabulary_is_cut_unasked():
     assert len(Shortlists(248_320, 0).minimal.ids) == 248_320
     lists = Shortlists(248_320, None)
     assert lists.minimal.runs == [range(32_768), range(246_784, 248_320)]
-    assert lists.after([100_000] * RECENT, lists.minimal).runs[1] == range(99_328, 100_352)
+    assert lists.choose([100_000] * RECENT_TOKENS, lists.minimal).runs[1] == range(99_328, 100_352)

@@ -9,7 +9,7 @@ from dspark.app.doctor.drafted_rounds import GREEDY
 from dspark.drafters.kind import DraftChain
 from dspark.drafters.mtp import kind as mtp
 from dspark.drafters.mtp.round_cost import estimate_logit_cost
-from dspark.drafters.small_model.shortlist import DEFAULT_LEADING_IDS, LANGUAGE_TOKENS, RECENT, Shortlists
+from dspark.drafters.small_model.shortlist import DEFAULT_LEADING_IDS, LANGUAGE_TOKENS, RECENT_TOKENS, Shortlists
 from dspark.models.config import MoeConfig
 from dspark.random_models import tiny_hybrid
 from tests.dspark.drafters.mtp.heads import load
@@ -37,7 +37,7 @@ def write_text(language, length, seed=0):
 
 def ids_after(text, logit_cost=COST_AT_4B):
     lists = Shortlists(VOCAB_SIZE, None, logit_cost=logit_cost)
-    return lists.after(text[-RECENT:], lists.minimal).ids
+    return lists.choose(text[-RECENT_TOKENS:], lists.minimal).ids
 
 
 def missing_share(prompt, answer, logit_cost=COST_AT_4B):

@@ -6,7 +6,7 @@ import pytest
 
 from dspark.drafters.kind import LoadSettings
 from dspark.errors import UserError
-from dspark.random_models.tiny_pair import write_target_with_head
+from dspark.random_models.tiny_pair import write_target_with_mtp_head
 from dspark.targets.outline import open_outline
 from dspark_spark.drafting.kept_contexts import KeptContexts
 from dspark_workers.chain import ChainSampler
@@ -34,7 +34,7 @@ def accepted(rig, prompt, **params):
 
 @pytest.mark.parametrize("experts", [False, True])
 def test_greedy_and_seeded_texts_stay_and_rows_pass_the_audit(experts, tmp_path):
-    parts = parts_of(write_target_with_head(tmp_path, experts=experts), shortlist=128)
+    parts = parts_of(write_target_with_mtp_head(tmp_path, experts=experts), shortlist=128)
     rig = build_rig(parts, settings=plain_settings(slots=4, max_context=256, prefill_chunk=32, audit_rate=1.0))
     assert accepted(rig, PROMPT) > 5
     assert accepted(rig, PROMPT, temperature=0.8, seed=3, lane="match") > 5

@@ -50,7 +50,7 @@ def test_an_assistant_is_refused_by_name_in_a_worker_and_not_chosen_for_one(file
         lambda: worker_of(target, assistant),
         lambda: worker_of(target, Path("mtp")),
         lambda: started(target, {"method": "mtp"}, workers=2),
-        lambda: pair.drafter.config.needs(pair.outline),
+        lambda: pair.drafter.config.required_tensors(pair.outline),
     ):
         with pytest.raises(UserError, match="is Gemma 4's assistant, which reads the target's cache"):
             refused()
@@ -132,7 +132,7 @@ def test_a_joined_machine_drafts_alike_from_the_bytes_that_it_is_given(name, fil
     for module in ("dspark.app.pairing.task_files", "dspark.models.files.weight_digests"):
         monkeypatch.setattr(f"{module}.END_BYTES", 4096)
     target, own = files(name)[0], []
-    needs = started(target).pair.drafter.config.needs(open_outline(str(target)))
+    needs = started(target).pair.drafter.config.required_tensors(open_outline(str(target)))
     for number, sources in enumerate(task_files.describe_files(target, needs, False)):
         for file, source in sources.items():
             data, whole = bytearray(file.size), source.read_bytes()

@@ -121,7 +121,7 @@ def test_a_companion_with_other_blocks_than_the_option_gives_is_passed_over(targ
 def test_a_refused_companion_is_downloaded_at_no_start(is_too_large, target, start, hub, monkeypatch):  # noqa: F811
     def footprint(spec, options, real=kind.GraphSpec.footprint):
         found = real(spec, options)
-        return replace(found, weight_bytes=1 << 40) if spec.graph.form.name == "DSPARK" else found
+        return replace(found, weight_bytes=1 << 40) if spec.graph.drafter_type.name == "DSPARK" else found
 
     if is_too_large:
         monkeypatch.setattr(kind.GraphSpec, "footprint", footprint)

@@ -128,7 +128,7 @@ def test_a_drafter_with_a_window_reads_the_embedding_and_the_last_layer(files, t
     drafter = changed(drafter, tmp_path / "dspark-llama-F32.gguf", target_layers=[0, 2, tiny.LAYERS], **WINDOW)
     with served_with_worker(shutil.copy(target, tmp_path), drafter, dtype="packed") as server:
         assert server.pair.drafter.config.target_layer_ids == (-1, 1, tiny.LAYERS - 1)
-        assert server.pair.drafter.config.tail == WINDOW["attention.sliding_window"]
+        assert server.pair.drafter.config.sliding_window == WINDOW["attention.sliding_window"]
         assert server.answers(letters(1, 300))[0].last.stats.accepted >= 5
 
 
@@ -142,7 +142,7 @@ def test_llama_cpp_drafts_alike_from_only_the_taps_in_the_window(files, tmp_path
     target, drafter = files("dspark")
     drafter = changed(drafter, tmp_path / "drafter.gguf", **WINDOW)
     with_tail = list_rounds()
-    monkeypatch.setattr(kind.GraphSpec, "tail", None)
+    monkeypatch.setattr(kind.GraphSpec, "sliding_window", None)
     same, compared = agreement(with_tail, list_rounds())
     assert same >= 0.9 * compared > 20
 
@@ -231,7 +231,7 @@ def test_a_named_drafter_that_neither_engine_takes_gives_both_reasons(folder):
 def test_a_companion_that_is_too_large_gives_a_warning_and_the_next_choice(folder, monkeypatch):
     def footprint(spec, options):
         real = real_footprint(spec, options)
-        return replace(real, weight_bytes=1 << 40) if spec.graph.form.name in too_large else real
+        return replace(real, weight_bytes=1 << 40) if spec.graph.drafter_type.name in too_large else real
 
     real_footprint = kind.GraphSpec.footprint
     monkeypatch.setattr(kind.GraphSpec, "footprint", footprint)

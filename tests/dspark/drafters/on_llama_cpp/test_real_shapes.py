@@ -101,7 +101,7 @@ def test_a_companion_that_does_not_arrive_leaves_the_target_served(files, hub, m
 def test_verifier_and_worker_that_choose_apart_choose_as_earlier_releases_do(files, monkeypatch):
     """Either may be of 0.4.0, and the worker may lack llama.cpp."""
     target, small = (str(files(name)[0]) for name in ("glm", "dspark"))
-    monkeypatch.setattr(drafter_choice, "small_models", lambda target: [SiblingDraftModel(small, 1, ())])
+    monkeypatch.setattr(drafter_choice, "list_draft_models", lambda target: [SiblingDraftModel(small, 1, ())])
     monkeypatch.setattr(drafter_choice, "_read_draft_model", lambda model, *_: (model.name, None))
 
     def of_verifier(worker_origin):
@@ -136,7 +136,7 @@ def test_a_cluster_s_preflight_knows_these_drafters(files):
     def facts(pair, ranks=1):
         target, drafter = map(str, files(pair))
         wanted = {"target": target, "drafters": [drafter], "whole": False, "kind": WORKER, "ranks": ranks}
-        return inspection._drafters(wanted | {"method": pair})[drafter]
+        return inspection._inspect_drafters(wanted | {"method": pair})[drafter]
 
     assert [sorted(facts(pair).keys() & {"digest", "error"}) for pair in ("dspark", "eagle3")] == [["digest"]] * 2
     assert "on one rank" in facts("dspark", ranks=2)["error"]

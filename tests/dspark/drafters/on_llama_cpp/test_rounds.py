@@ -5,7 +5,7 @@ import pytest
 from dspark.app.options.settings import DecodingOptions, RequestGroups
 from dspark.models.engines.llama_cpp import library
 from dspark_spark.engine.pacing.pass_times import make_forward_timer
-from dspark_spark.monitoring.alarm import PROPOSALS, ZeroAcceptance
+from dspark_spark.monitoring.alarm import MIN_PROPOSALS, ZeroAcceptance
 from dspark_workers.worker import Worker
 from tests.dspark.drafters.mtp.heads import Named
 from tests.dspark.drafters.on_llama_cpp.served import agreement, conversation, letters, served
@@ -107,7 +107,7 @@ def test_nothing_drawn_decides_a_rounds_work(name, files, monkeypatch):
 @kinds("step", "gemma", "eagle3", "dspark")
 def test_an_inert_drafter_raises_the_alarm(name, files):
     with served(files(name, is_inert=True)[0]) as own:
-        own.answers(letters(1, 9), tokens=PROPOSALS + 8)
+        own.answers(letters(1, 9), tokens=MIN_PROPOSALS + 8)
         assert ZeroAcceptance.NAME in own.spark.metrics.alarms.raised
 
 

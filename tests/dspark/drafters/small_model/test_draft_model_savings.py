@@ -191,7 +191,11 @@ def test_only_rounds_with_cheaper_drafts_get_the_lower_default_of_stop_below(sib
     ship_corpus(monkeypatch, sibling, [])
     assert stop_below_in_round(load(sibling, packed_pair, None, stop_below=0.6), GREEDY) == 0.6
     drafter = load(sibling, packed_pair, None, stop_below=None)
-    for other_round in ({"policy": SAMPLED}, {"policy": GREEDY, "slots": (0, 1)}, {"policy": GREEDY, "remember": True}):
+    for other_round in (
+        {"policy": SAMPLED},
+        {"policy": GREEDY, "slots": (0, 1)},
+        {"policy": GREEDY, "works_ahead": True},
+    ):
         assert stop_below_in_round(drafter, GREEDY) == draft_model.NGRAM_STOP_BELOW
         assert stop_below_in_round(drafter, **other_round) == draft_model.STOP_BELOW
 
@@ -199,9 +203,9 @@ def test_only_rounds_with_cheaper_drafts_get_the_lower_default_of_stop_below(sib
 def test_a_text_that_keeps_leaving_the_shortlist_gets_the_whole_vocabulary():
     lists = Shortlists(151_936, draft_model.SHORTLIST, falls_back=True)
     foreign = [100_000 + 1024 * page for page in range(FALLBACK_PAGES)]
-    assert len(lists.after(foreign, lists.minimal).ids) == 151_936
+    assert len(lists.choose(foreign, lists.minimal).ids) == 151_936
     for text in (foreign[1:] * 8, foreign + [1] * FALLBACK_TOKENS):
-        ids = lists.after(text, lists.minimal).ids
+        ids = lists.choose(text, lists.minimal).ids
         assert np.isin(text, ids).all()
         assert len(ids) < 151_936 / 2
 
@@ -211,7 +215,7 @@ def test_only_a_draft_model_that_a_small_target_waits_for_gets_five_bits(sibling
         settings = server.WorkerSettings(
             "tcp://127.0.0.1:0", str(packed_pair.target), drafter, dtype="packed", **options
         )
-        return server.build(settings)._chains.drafter._contexts._model.dense_weight_bytes()
+        return server.build(settings)._sampler.drafter._contexts._model.dense_weight_bytes()
 
     in_eight_bits = weight_bytes()
     assert weight_bytes(parent_pid=1) < 0.75 * in_eight_bits
@@ -225,7 +229,7 @@ def test_only_a_draft_model_that_a_small_target_waits_for_gets_five_bits(sibling
 def test_a_shortlist_that_saves_too_little_is_used_only_on_request(sibling, packed_pair, monkeypatch):
     def has_shortlist(**options):
         settings = server.WorkerSettings("tcp://127.0.0.1:0", str(packed_pair.target), sibling, **options)
-        return server.build(settings)._chains.drafter._shortlists is not None
+        return server.build(settings)._sampler.drafter._shortlists is not None
 
     for module in (draft_model, draft_savings):
         monkeypatch.setattr(module, "SHORTLIST", 32)

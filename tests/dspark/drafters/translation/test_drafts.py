@@ -33,7 +33,7 @@ class Reciter:
     description = Hashing().description
 
     def __init__(self, own, start, sureness=12.0):
-        self.text, self.size, self.sureness = [*start, *own.spell(TEXT.encode())], len(own.pieces), sureness
+        self.text, self.size, self.sureness = [*start, *own.encode_bytes(TEXT.encode())], len(own.pieces), sureness
         self.ends = np.cumsum([len(own.pieces[token]) for token in self.text]).tolist()
         self.pieces, self.passes, self.starts, self.broken = own.pieces, [], [], None
 
@@ -68,7 +68,7 @@ class Rounds:
     def __init__(self, target="llama3", own="smollm", stop_below=0.0, room=2000, rollback=None, tree_capacity=0, **how):
         pair = translator(target, own)
         self.model, self.pieces = Reciter(pair.draft, pair.frames.start, **how), pair.target.pieces
-        self.text = list(pair.target.spell(TEXT.encode()))
+        self.text = list(pair.target.encode_bytes(TEXT.encode()))
         model = self.model if rollback is None else StrictStates(self.model, 1, rollback)
         contexts = ModelContexts(
             model, 3, room, rollback=rollback, eos_ids=rollback and (), tree_capacity=tree_capacity
@@ -83,7 +83,7 @@ class Rounds:
         drafts = []
         for slot, count in enumerate(known):
             self.drafter.add_tokens(slot, 0, self.text[: count - 1])
-            chain = DraftChain(slot, depth, policy, [self.text[count - 1]], remember=True)
+            chain = DraftChain(slot, depth, policy, [self.text[count - 1]], works_ahead=True)
             drafts.append(ProposalBuilder(chain, count - 1, Keys(seed, 0, count)))
         self.model.passes.clear()
         self.sampler.sample(drafts)

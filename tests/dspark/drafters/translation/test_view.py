@@ -33,8 +33,11 @@ def test_the_view_spells_the_committed_bytes_however_they_came(target, own):
     """The input mixes real text, random tokens that break characters, and text that looks like control tokens."""
     pair, dice = translator(target, own), Random(0)
     visible = [token for token in range(len(pair.target.pieces)) if token not in pair.frames.markers]
-    real = pair.target.spell(TEXT.encode())
-    odd = [pair.target.spell(text.encode()) for text in ("</s>", "<|im_end|>", "\u2581", "e\u0301", " " * 200, "\n\n")]
+    real = pair.target.encode_bytes(TEXT.encode())
+    odd = [
+        pair.target.encode_bytes(text.encode())
+        for text in ("</s>", "<|im_end|>", "\u2581", "e\u0301", " " * 200, "\n\n")
+    ]
     for _ in range(60):
         tokens = []
         for _ in range(dice.randint(1, 5)):
@@ -53,7 +56,7 @@ def test_a_published_drafter_sees_the_tokens_that_it_was_trained_on(target):
         WordTranslator(vocabulary(target), TranslationVocabulary(own, own.vocab_size)),
         TEXT[: TEXT.index("长城")] + "End",
     )
-    assert seen(pair, list(pair.target.spell(text.encode()))) == own.encode(text)
+    assert seen(pair, list(pair.target.encode_bytes(text.encode()))) == own.encode(text)
 
 
 @pytest.mark.parametrize(("target", "own"), PAIRS)
@@ -94,7 +97,7 @@ def test_thoughts_calls_and_other_marks(target, own, text, wanted):
 
 def test_a_text_that_outgrows_the_drafter_goes_on_from_its_end():
     pair = translator("llama3", "sentencepiece")
-    tokens = list(pair.target.spell(TEXT.encode() * 3))
+    tokens = list(pair.target.encode_bytes(TEXT.encode() * 3))
     start, *found = seen(pair, tokens, Random(1), room=100)
     assert [start, *found] == seen(pair, tokens, room=100)
     assert ((start,), 50 <= len(found) <= 110) == (pair.frames.start, True)

@@ -15,7 +15,7 @@ from dspark.models.engines.packed.cache import PackedCache
 from dspark.models.saved import TRANSFER_BLOCK
 from dspark.models.segments import Segment
 from dspark.random_models.tiny_gguf import write_gguf
-from dspark.random_models.tiny_pair import write_target, write_target_with_head
+from dspark.random_models.tiny_pair import write_target, write_target_with_mtp_head
 from dspark.targets.source import open_target
 
 TEXT = random.Random(1).choices(range(5, 200), k=600)
@@ -27,10 +27,10 @@ write_wide = partial(write_target, head_dim=64, max_position_embeddings=1024)
 CASES = {
     "packed": (write_wide, PACKED),
     "packed in 8 bits": (write_wide, replace(PACKED, kv_cache_dtype="int8")),
-    "packed recurrent": (write_target_with_head, PACKED),
+    "packed recurrent": (write_target_with_mtp_head, PACKED),
     "packed windows": (partial(write_wide, architecture="MistralForCausalLM", sliding_window=40), PACKED),
     "torch": (write_wide, TORCH),
-    "torch recurrent": (write_target_with_head, TORCH),
+    "torch recurrent": (write_target_with_mtp_head, TORCH),
     "llama.cpp": (lambda folder: write_gguf(folder / "model.gguf", "gemma2"), LLAMA),
     "llama.cpp recurrent": (lambda folder: write_gguf(folder / "model.gguf", "lfm2"), LLAMA),
 }

@@ -43,7 +43,7 @@ def allocated(context):
 @pytest.mark.parametrize("name", ["gemma-4-31b", "gpt-oss-20b"])
 def test_one_request_of_32k_takes_no_more_than_in_llama_cpp(tmp_path, name):
     file, length = tmp_path / "model.gguf", 1 << 15
-    random_gguf.write(file, random_gguf.named(name, None), "Q4_K_M", print, hollow=True)
+    random_gguf.write(file, random_gguf.published_sizes_of(name, None), "Q4_K_M", print, hollow=True)
     hollow = library.LlamaWeights(file, LlamaLoadSettings(), headers_only=True)
     theirs = allocated(
         library.LlamaContext(hollow, 1, length, max_tokens=2048, max_outputs=1, window_only=True)

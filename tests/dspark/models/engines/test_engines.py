@@ -128,7 +128,9 @@ def test_start_up_opens_target_and_drafter_once(monkeypatch, sibling_pair, role,
     monkeypatch.setattr(local_worker, "stop_all", lambda workers, drains: None)
     names = ["embedded"] if drafter in ("shipped", "method") else [str(sibling_pair.target), str(sibling_pair.drafter)]
     config = json.dumps({"draft model": {"model": names[-1]}, "method": {"method": "dspark"}}.get(drafter, {}))
-    monkeypatch.setattr("dspark.startup.drafter_choice.small_models", lambda _: [SiblingDraftModel(names[-1], 1, ())])
+    monkeypatch.setattr(
+        "dspark.startup.drafter_choice.list_draft_models", lambda _: [SiblingDraftModel(names[-1], 1, ())]
+    )
     words = [*role, names[0], "--speculative-config", config, "--port=0", "--threads=1", "--fixed-depth"]
     result = CliRunner().invoke(cli.app, words)
     assert result.exit_code == 7, (result.output, result.exception)

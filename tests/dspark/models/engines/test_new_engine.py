@@ -102,7 +102,7 @@ class ToyEngine(ModelEngine):
             sizes.layers,
             sizes.tied_embeddings,
             max_context=65536,
-            even_passes=False,
+            has_constant_pass_time=False,
             position_bytes=1024,
             slot_bytes=1 << 20,
             eos_ids=(ALPHABET.index("."),),
@@ -228,7 +228,7 @@ def test_a_draft_model_drafts_no_more_than_it_can_take_back(reciter):
     drafter.begin([chain])
     while len(chain.tokens) < 9 and next(drafter.next_logits([chain])) is not None:
         chain.tokens.append(1)
-    assert (len(chain.tokens) - 1, drafter.works_ahead, drafter.even_passes) == (ROLLBACK + 1, False, False)
+    assert (len(chain.tokens) - 1, drafter.works_ahead, drafter.has_constant_pass_time) == (ROLLBACK + 1, False, False)
 
 
 def test_the_context_is_planned_from_the_description(reciter):
@@ -293,7 +293,7 @@ def test_a_launchers_host_takes_it(reciter):
     from dspark.app.launcher import inspection
     from dspark.app.launcher.start_checks import ModelRequirements
 
-    assert inspection._target(reciter, "spark", 1, False)["digest"] == open_target(reciter).identity()
+    assert inspection._inspect_target(reciter, "spark", 1, False)["digest"] == open_target(reciter).identity()
     ModelRequirements("worker", 1, 0, None, None, {"engine": "toy"}).check_drafters(reciter, [reciter])
     with pytest.raises(ModelConfigError, match="give at most 65536"):
         ModelRequirements("spark", 1, 65537, None, None, {"engine": "toy"}).check_target(reciter)

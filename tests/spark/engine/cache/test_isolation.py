@@ -10,7 +10,7 @@ import pytest
 
 from dspark.drafters.answers.memory import AnswerMemory
 from dspark.models.engines.packed.network import PackedNetwork
-from dspark.random_models.tiny_pair import write_target_with_head
+from dspark.random_models.tiny_pair import write_target_with_mtp_head
 from dspark.startup.speculative import PromptLookupSettings
 from dspark_spark.engine.engine import Engine
 from dspark_spark.engine.prompt_lookup.earlier_answers import EarlierAnswers
@@ -39,7 +39,7 @@ def kind(request):
 def pair(request, kind, packed, tmp_path_factory):
     if kind == "MTP head":
         layers = {"layer_types": ["full_attention"] * 4} if request.param == "dense" else {}
-        parts = parts_of(write_target_with_head(tmp_path_factory.mktemp("head"), **layers), shortlist=64)
+        parts = parts_of(write_target_with_mtp_head(tmp_path_factory.mktemp("head"), **layers), shortlist=64)
     else:
         parts = packed if request.param == "dense" else replace(packed, model=StrictStates(packed.model, 1000))
     if "draft model" in kind:

@@ -24,7 +24,7 @@ class Rows:
     """A target whose positions take one byte each."""
 
     def __init__(self, cuts_anywhere):
-        sizes = {"max_context": 1 << 20, "even_passes": True, "position_bytes": 1}
+        sizes = {"max_context": 1 << 20, "has_constant_pass_time": True, "position_bytes": 1}
         self.description = ModelDescription(1, 1, 1, True, **sizes, saves_prefixes=True, cuts_anywhere=cuts_anywhere)
         self.saves = 0
 

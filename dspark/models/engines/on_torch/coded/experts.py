@@ -12,7 +12,7 @@ from torch import Tensor
 from dspark.models.engines.on_torch.coded import experts_on_torch, on_cpu
 from dspark.models.engines.on_torch.coded.experts_on_torch import Gating, Stacked
 from dspark.models.engines.on_torch.coded.formats import FP4_BLOCK, Expert, as_bytes, check_fp4, decode_fp4
-from dspark.models.engines.on_torch.triton_trial import objection
+from dspark.models.engines.on_torch.triton_trial import find_triton_obstacle
 
 RoutedSum = Callable[[Tensor, Tensor, Tensor], Tensor]
 """A function that computes the weighted sum of the chosen experts, as `CodedExperts.__call__` does."""
@@ -77,7 +77,9 @@ def on_gpu(matrices: Stacked, first: int, gating: Gating, dtype: torch.dtype) ->
         return on_triton.ExpertSum(matrices, first, gating)
 
     fallback_warning = "the experts run on plain torch, which takes many times as long"
-    if objection(lambda: build_triton_experts()(*trial_inputs), lambda: torch_experts(*trial_inputs), fallback_warning):
+    if find_triton_obstacle(
+        lambda: build_triton_experts()(*trial_inputs), lambda: torch_experts(*trial_inputs), fallback_warning
+    ):
         return torch_experts
     return build_triton_experts()
 

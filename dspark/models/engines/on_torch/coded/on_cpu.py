@@ -79,7 +79,7 @@ class ExpertSum:
         self._panels = Panels(stacks, instructions)
         self._scratch = AlignedBuffer(np.uint8)
         self._args = step_library.MoeArgs()
-        packed = (self._panels.matrix(name, narrow=narrow) for name in _MATRICES)
+        packed = (self._panels.matrix(name, int8_activations=narrow) for name in _MATRICES)
         self._experts = step_library.ExpertShard(*packed, first, len(held), limit)
         self._panels.forget_file()
 
@@ -91,8 +91,9 @@ class ExpertSum:
         args.x, args.weights, args.chosen, args.y = (tensor.data_ptr() for tensor in (*inputs, y))
         args.rows, args.k = chosen.shape
         # The kernel returns 0, or the size of the larger scratch buffer that it needs.
-        while scratch_bytes := panels.native.dspark_step_experts(panels.code, self._experts, args, torch_threads()):
-            self._scratch.lend(args, scratch_bytes)
+        run = panels.native.dspark_step_experts
+        while scratch_bytes := run(panels.instruction_set_id, self._experts, args, torch_threads()):
+            self._scratch.attach_as_scratch(args, scratch_bytes)
         return y
 
 

@@ -17,7 +17,7 @@ from dspark.models.engines.llama_cpp import library, messages
 from dspark.models.engines.llama_cpp.setup import LlamaLoadSettings
 from dspark.models.engines.llama_cpp.target import MAX_BATCH_OUTPUTS
 from dspark.random_models import random_gguf
-from dspark.random_models.gguf_writer import announce, new_gguf, stored_bytes
+from dspark.random_models.gguf_writer import declare_tensor, new_gguf, stored_bytes
 from dspark.startup import admission, memory
 from dspark.startup.memory_use import GIB, CacheShape, MemoryAmount, host_usage
 from dspark.targets.source import open_target
@@ -34,7 +34,9 @@ GRANITE = os.environ.get("DSPARK_TEST_GRANITE_GGUF")
 def hollow_moe(tmp_path_factory):
     """Eight layers of Qwen3-30B-A3B, each with about 0.35 GiB of experts."""
     path = tmp_path_factory.mktemp("experts") / "moe.gguf"
-    random_gguf.write(path, random_gguf.named("qwen3-30b-a3b", 8), "Q4_K_M", lambda line: None, hollow=True)
+    random_gguf.write(
+        path, random_gguf.published_sizes_of("qwen3-30b-a3b", 8), "Q4_K_M", lambda line: None, hollow=True
+    )
     return path
 
 
@@ -151,7 +153,7 @@ def write_gemma_with_table(folder, monkeypatch, width):
     kind = gguf.GGMLQuantizationType.F32
     with new_gguf(path, architecture, sizes, tiny.VOCABULARY) as writer:
         for name, shape in shapes.items():
-            announce(writer, name, kind, shape)
+            declare_tensor(writer, name, kind, shape)
     os.truncate(path, (1 << 20) + sum(stored_bytes(kind, shape) for shape in shapes.values()))
     return path
 
@@ -169,8 +171,10 @@ def test_a_large_lookup_table_is_charged_only_beside_a_gpu_that_cannot_map_it(tm
 
 def test_a_lookup_table_on_disk_makes_the_time_of_a_pass_depend_on_its_tokens(tmp_path, monkeypatch):
     source = open_target(str(write_gemma_with_table(tmp_path, monkeypatch, 1 << 20)))
-    assert not register.choose(source, ModelEngineOptions("llama.cpp", gpus=())).description.even_passes
-    assert register.choose(source, ModelEngineOptions("llama.cpp", gpus=(GPU_THAT_CANNOT_MAP,))).description.even_passes
+    assert not register.choose(source, ModelEngineOptions("llama.cpp", gpus=())).description.has_constant_pass_time
+    assert register.choose(
+        source, ModelEngineOptions("llama.cpp", gpus=(GPU_THAT_CANNOT_MAP,))
+    ).description.has_constant_pass_time
 
 
 @pytest.mark.slow

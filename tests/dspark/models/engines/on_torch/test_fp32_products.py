@@ -16,7 +16,7 @@ from dspark.models.segments import Segment
 from dspark.native import step_library
 from tests.dspark.models.conftest import Pair
 
-needs_native = pytest.mark.skipif(not fp32_products.works(), reason="the native library was not compiled")
+needs_native = pytest.mark.skipif(not fp32_products.is_available(), reason="the native library was not compiled")
 SHAPES = [(48, 64), (1, 64), (960, 576), (577, 33), (3, 1), (16, 5)]
 
 
@@ -106,7 +106,7 @@ def test_verify_rows_are_the_rows_of_single_steps(llama: Pair) -> None:
 
 def test_without_the_library_it_says_no(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(step_library, "library", lambda: None)
-    assert fp32_products.works() is False
+    assert fp32_products.is_available() is False
 
 
 @pytest.mark.skipif(
@@ -115,4 +115,4 @@ def test_without_the_library_it_says_no(monkeypatch: pytest.MonkeyPatch) -> None
 )
 def test_where_a_compiler_is_the_library_is_there() -> None:
     """Otherwise every test of the native kernels would be skipped without a sign."""
-    assert fp32_products.works()
+    assert fp32_products.is_available()

@@ -11,7 +11,7 @@ from dspark.models.engines.on_torch.loading import read_weights
 from dspark.models.segments import Segment
 from tests.dspark.models.conftest import Pair
 
-needs_packed = pytest.mark.skipif(not fp32_products.works(), reason="the native product is not built")
+needs_packed = pytest.mark.skipif(not fp32_products.is_available(), reason="the native product is not built")
 
 
 def sample(*shape: int, seed: int = 0) -> torch.Tensor:
@@ -20,7 +20,7 @@ def sample(*shape: int, seed: int = 0) -> torch.Tensor:
 
 @pytest.fixture
 def without_native(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(fp32_products, "works", lambda: False)
+    monkeypatch.setattr(fp32_products, "is_available", lambda: False)
 
 
 @needs_packed
@@ -80,7 +80,7 @@ def test_the_choice_among_products(monkeypatch: pytest.MonkeyPatch) -> None:
     chosen = []
     monkeypatch.setattr(fp32_products, "PanelWeight", lambda w: chosen.append("native"))
     for native in (True, False):
-        monkeypatch.setattr(fp32_products, "works", lambda native=native: native)
+        monkeypatch.setattr(fp32_products, "is_available", lambda native=native: native)
         Linear(sample(4, 8))
         Linear(sample(4, 8).bfloat16())
     assert chosen == ["native"]

@@ -27,7 +27,7 @@ DELTA_RULE = {"ssm.group_count": 1, "ssm.time_step_rank": 2, "ssm.inner_size": 2
     ids=["dense", "experts"],
 )
 def test_a_prompt_has_the_bits_of_its_pieces_and_about_the_logits_of_wide_activations(name, sizes, tmp_path):
-    model = random_gguf.named(name, 4)
+    model = random_gguf.published_sizes_of(name, 4)
     model = replace(model, vocab=50_000, metadata=model.metadata | SIZES | sizes)
     random_gguf.write(tmp_path / "a.gguf", model, "Q4_K_M", print)
     source = open_target(str(tmp_path / "a.gguf"))

@@ -94,7 +94,7 @@ def test_a_row_that_is_not_finite_is_reported_and_spoils_no_other(source):
     model = PackedTarget(replace(source.config, tied_embeddings=False), stored, max_positions=96)
     sound = logits_of(model, Segment(0, 0, [6, 7]))
     found = model.forward(model.new_cache(2, 96), [Segment(1, 0, [5]), Segment(0, 0, [6, 7])])
-    assert found.best == [-1, *sound.argmax(1)]
+    assert found.argmax_ids == [-1, *sound.argmax(1)]
     assert np.array_equal(found.logits[1:], sound)
 
 
@@ -106,7 +106,7 @@ def test_a_row_reads_only_its_own_experts(source):
     experts = config.experts
     unused = 3 * config.layers * config.hidden_size * experts.width * (experts.count - experts.active) if experts else 0
     assert packed(source, "none").read_weights() == 4 * (weights - unused)
-    assert packed(source).description.even_passes == (experts is None)
+    assert packed(source).description.has_constant_pass_time == (experts is None)
 
 
 def _is_read(name, config):

@@ -89,13 +89,13 @@ def test_the_pass_names_the_first_of_the_largest_logits(source: TargetSource, in
         return lambda head: torch.cat([head[:-1], torch.full_like(head[:1], value)])
 
     plain = run(lambda head: head)
-    assert plain.best == plain.logits.argmax(1).tolist()
+    assert plain.argmax_ids == plain.logits.argmax(1).tolist()
     # Every value stands in each thread's share, and the padding of 0 is larger than all of some rows.
     for period in (1, 37):
         tied = run(lambda head, period=period: head[torch.arange(len(head)) % period])
-        assert tied.best == tied.logits.argmax(1).tolist()
-        assert max(tied.best) < period
-    assert set(run(last_is(torch.nan)).best) == {-1}
+        assert tied.argmax_ids == tied.logits.argmax(1).tolist()
+        assert max(tied.argmax_ids) < period
+    assert set(run(last_is(torch.nan)).argmax_ids) == {-1}
 
 
 def test_a_row_has_the_same_bits_in_any_company(source: TargetSource) -> None:
@@ -235,7 +235,7 @@ def test_the_benchmark_of_steps_reads_the_weights_that_a_pass_reads(source) -> N
     looked_up = 0 if source.config.tied_embeddings else matrices["model.embed_tokens.weight"]
     assert model.read_weights() == pytest.approx(sum(matrices.values()) - looked_up, rel=0.02)
     multiplied = [t.shape for name, t in source.stored() if name in matrices and not (looked_up and "embed" in name)]
-    assert model.only_multiply(6) == 6 * sum(outputs * inputs for outputs, inputs in multiplied)
+    assert model.benchmark_multiplications(6) == 6 * sum(outputs * inputs for outputs, inputs in multiplied)
     result = step.run(model, context=8, repetitions=1, text=range(50))
     assert {"ms, 1 row(s)", "ms, 16 requests", "ratio_step_to_reading", "ratio_6_rows_to_multiplying"} <= set(result)
 

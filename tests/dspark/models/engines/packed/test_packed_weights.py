@@ -62,7 +62,7 @@ def test_narrow_activations_cost_a_percent(kind: Kind, instructions: str) -> Non
     tensor, values = stored(kind)
     panels = Panels({"w": tensor}, instructions)
     x = activations()
-    found = panels.product(panels.matrix("w", narrow=True), x)
+    found = panels.product(panels.matrix("w", int8_activations=True), x)
     assert 1e-4 < relative_error(found, x @ values.T) < (0.012 if kind in BOUNDED else 0.01)
 
 
@@ -72,10 +72,10 @@ def test_an_embedding_has_the_stored_values(kind: Kind, instructions: str) -> No
     tensor, values = stored(kind)
     for narrow in (False, True):
         panels, row = Panels({"w": tensor}, instructions), np.empty(INPUTS, np.float32)
-        table = panels.matrix("w", narrow=narrow)
+        table = panels.matrix("w", int8_activations=narrow)
         work = step_library.MatmulArgs(table, row.ctypes.data, rows=1)  # without scratch memory it multiplies nothing
         for token in (0, 9, 18, OUTPUTS - 1):
-            assert panels.native.dspark_step_markov(panels.code, table, token, None, work, 1)
+            assert panels.native.dspark_step_markov(panels.instruction_set_id, table, token, None, work, 1)
             assert np.array_equal(row, values[token])
 
 
@@ -141,10 +141,10 @@ def test_no_weights_and_activations_overflow_a_sum_of_bytes(kind: Kind, instruct
     """The identity tells what the activations were rounded to; beyond that rounding, products must be exact."""
     tensor, values = extremes(kind)
     panels = Panels({"w": tensor, "eye": identity_like(kind)}, instructions)
-    x, eye = flat_activations(), panels.matrix("eye", narrow=True)
+    x, eye = flat_activations(), panels.matrix("eye", int8_activations=True)
     rounded = panels.product(eye, x) / panels.product(panels.matrix("eye"), np.eye(1, INPUTS, dtype=np.float32))[0, 0]
     assert np.abs(rounded - x).max() < 0.02
-    found = panels.product(panels.matrix("w", narrow=True), x)
+    found = panels.product(panels.matrix("w", int8_activations=True), x)
     assert (
         np.abs(found - rounded @ values.T) <= 1e-4 * np.abs(rounded).sum(1)[:, None] * np.abs(values).max(1) + 1e-3
     ).all()
@@ -156,7 +156,7 @@ def test_the_largest_weights_of_q4_k_overflow_no_sum_of_eight_blocks(instruction
     data[..., :4] = np.array([2**-10, 2**-8], np.float16).view(np.uint8)
     tensor = StoredTensor(int(Kind.Q4_K), data.reshape(OUTPUTS, -1), (OUTPUTS, INPUTS))
     panels, x, weight = Panels({"w": tensor}, instructions), flat_activations(), 63 * (15 * 2**-10 - 2**-8)
-    found = panels.product(panels.matrix("w", narrow=True), x) / weight
+    found = panels.product(panels.matrix("w", int8_activations=True), x) / weight
     assert (np.abs(found.T - x.sum(1)) < 0.02 * np.abs(x).sum(1)).all()
 
 
@@ -170,7 +170,7 @@ def test_blocks_of_unlike_sizes_cost_q4_k_little_more_than_their_own_rounding(sp
     blocks /= np.abs(blocks).max((1, 2), keepdims=True)
     scales = np.abs(blocks).max(2, keepdims=True) / 127
     x, rounded = blocks.reshape(-1, INPUTS), (np.round(blocks / scales) * scales).reshape(-1, INPUTS)
-    found, weights = panels.product(panels.matrix("w", narrow=True), x), np.linalg.norm(values, axis=1)
+    found, weights = panels.product(panels.matrix("w", int8_activations=True), x), np.linalg.norm(values, axis=1)
     wanted = x @ values.T / weights
     assert relative_error(found / weights, wanted) < 1.2 * relative_error(rounded @ values.T / weights, wanted)
 
@@ -180,7 +180,7 @@ def test_blocks_of_unlike_sizes_cost_q4_k_little_more_than_their_own_rounding(sp
 @pytest.mark.parametrize("kind", [Kind.BF16, *CODED], ids=named)
 def test_a_row_has_the_same_bits_in_any_company(kind: Kind, narrow: bool, instructions: str) -> None:
     panels = Panels({"w": stored(kind)[0]}, instructions)
-    weight, x = panels.matrix("w", narrow=narrow), activations()
+    weight, x = panels.matrix("w", int8_activations=narrow), activations()
     together = panels.product(weight, x, threads=3)
     for first in range(ROWS):
         for count in range(1, 9):
@@ -194,7 +194,7 @@ def test_a_row_of_a_long_prompt_has_the_bits_of_a_row_alone(kind: Kind, instruct
     """The rows fill two chunks and end within a tile. Formats with short blocks also end within a strip."""
     inputs = INPUTS + block_sizes(kind)[0]
     panels = Panels({"w": stored(kind, inputs=inputs)[0]}, instructions)
-    weight = panels.matrix("w", narrow=True)
+    weight = panels.matrix("w", int8_activations=True)
     x = np.random.default_rng(1).standard_normal((131, inputs)).astype(np.float32)
     alone = np.concatenate([panels.product(weight, row[None]) for row in x])
     assert panels.product(weight, x, threads=2).tobytes() == alone.tobytes()
@@ -209,7 +209,7 @@ def test_a_value_that_is_no_number_reaches_every_output_of_its_row_alone(kind: K
         x = activations()
         x[2, 5] = bad
         for narrow in (False, True):
-            found = panels.product(panels.matrix("w", narrow=narrow), x)
+            found = panels.product(panels.matrix("w", int8_activations=narrow), x)
             assert np.isnan(found[2]).all()
             assert np.isfinite(np.delete(found, 2, axis=0)).all()
 

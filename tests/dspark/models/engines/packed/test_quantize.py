@@ -58,9 +58,11 @@ def test_a_quantised_target_is_that_of_a_quantised_file(
     model, used = load_for_serving(source, device="cpu", dtype=PACKED16, quantization=how)
     assert used == PACKED16
     assert isinstance(model, PackedTarget)
-    wanted = PackedTarget(source.config, by_the_library(source, gguf.GGMLQuantizationType[kind]), narrow=False)
+    wanted = PackedTarget(
+        source.config, by_the_library(source, gguf.GGMLQuantizationType[kind]), int8_activations=False
+    )
     assert np.array_equal(logits(model), logits(wanted))
-    floats = PackedTarget(source.config, dict(source.stored()), narrow=False)
+    floats = PackedTarget(source.config, dict(source.stored()), int8_activations=False)
     assert not np.array_equal(logits(model), logits(floats))
 
 

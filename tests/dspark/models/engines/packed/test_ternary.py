@@ -45,7 +45,7 @@ def pack_and_check(quants, scales, packing, instructions="plain"):
     expected = weights_of(quants, scales)
     assert np.array_equal(as_floats(tensor), expected)
     panels = Panels({"first": tensor, "second": tensor}, instructions)
-    matrices = [panels.matrix("first"), panels.matrix("second", narrow=True)]
+    matrices = [panels.matrix("first"), panels.matrix("second", int8_activations=True)]
     for matrix in matrices:
         found = panels.product(matrix, np.eye(quants.shape[1]))
         np.testing.assert_allclose(found.T, expected, atol=1e-6)  # the scales are at least 3e-5 apart
