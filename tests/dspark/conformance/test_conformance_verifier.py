@@ -108,7 +108,7 @@ def test_a_link_that_stays_with_version_1_is_found(monkeypatch: pytest.MonkeyPat
     honest = LinkHandshake.say_hello
 
     def stubborn(self: LinkHandshake, now: int) -> None:
-        self._version = 1
+        self._version_index = 1
         honest(self, now)
 
     monkeypatch.setattr(LinkHandshake, "say_hello", stubborn)

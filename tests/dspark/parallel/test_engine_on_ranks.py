@@ -152,7 +152,7 @@ def test_the_samplers_of_llama_cpp_give_the_text_of_one_rank_without_drafts(tiny
 def test_the_ban_after_an_unclosed_thought_begins_as_on_one_rank(tiny_pair, parts):
     parser = MarkerReasoningParser(parts.tokenizer)
     [(free, *_)] = answers(parts, [{"speculate": False}])
-    parser.ends = free[3:4]
+    parser.eos_ids = free[3:4]
     asked = {"token_forcer": make_reasoning_budget(RequestReasoning(parser, MarkerState(Phase.REASONING)), None, False)}
     [(wanted, *_)] = answers(parts, [{"speculate": False, **asked}])
     assert "\n</think>" in parts.tokenizer.decode(wanted)

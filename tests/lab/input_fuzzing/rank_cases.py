@@ -189,7 +189,7 @@ def fuzz_rendezvous(random):
         ]
         with patch.object(rendezvous.socket, "create_connection", side_effect=ends):
             try:
-                membership = rendezvous._try_join("127.0.0.1", 0, protection, me, until=0)
+                membership = rendezvous._try_join("127.0.0.1", 0, protection, me, give_up_at_s=0)
             except (OSError, UserError, GroupBrokenError) as error:
                 return check_reason(str(error))
     assert len(membership.hosts) == me.size, "a rank has no name, by which an error could call it"

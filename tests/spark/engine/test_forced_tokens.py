@@ -76,7 +76,7 @@ def test_eos_closes_the_thought_with_and_without_drafts(parts, in_thought, sampl
     free = rig.answer(PROMPT, speculate=False, **sampling).ids
     for eos in dict.fromkeys(free[:10]):
         parser = MarkerReasoningParser(parts.tokenizer)
-        parser.ends = [eos]
+        parser.eos_ids = [eos]
         asked = sampling | {"token_forcer": make_reasoning_budget(replace(in_thought, parser=parser), None, False)}
         plain = rig.answer(PROMPT, speculate=False, **asked).ids
         answer_start = free.index(eos) + len(close)
