@@ -63,7 +63,7 @@ def _read_full_attention_heads(config: DecoderConfig, raw: Fields) -> tuple[int,
     if "per_layer_config" in raw:
         fields_by_layer = {int(layer): fields for layer, fields in (raw["per_layer_config"] or {}).items()}
         full_attention_fields = fields_by_layer.get(config.layers - 1, {})
-        expected = [{} if config.window(layer) else full_attention_fields for layer in range(config.layers)]
+        expected: list[Any] = [{} if config.window(layer) else full_attention_fields for layer in range(config.layers)]
         is_uniform = [fields_by_layer.get(layer, {}) for layer in range(config.layers)] == expected
         if full_attention_fields.keys() - head_fields.keys() or not is_uniform:
             raise UnsupportedError(

@@ -149,7 +149,7 @@ def fix_body_checksums(frame: bytes, kind: int | None = None) -> bytes:
     values = decode_leniently(frame)
     assert values is not None
     start = aligned(PREFIX_BYTES + prefix_field(frame, "control_length"))
-    new_descriptors = []
+    new_descriptors: list[Any] = []
     for descriptor in descriptors:
         checksum_kind = kind or descriptor[CHECKSUM_KIND_INDEX]
         if checksum_kind not in (Checksum.CRC32C, Checksum.XXH3_64):

@@ -52,7 +52,7 @@ from ..forge import FLAGS_BYTE, MAJOR_BYTE, MINOR_BYTE, TYPE_BYTE, prefix_field,
 from ..record import Role
 from ..reference_verifier import ReferenceVerifier
 from . import verifier_rare, verifier_terms
-from .mutant import Mutant
+from .mutant import Mutant, MutantTable
 
 _SLOT_COUNT = 4
 """The number of slots of the reference verifier."""
@@ -626,7 +626,7 @@ def verifier_mutants() -> list[Mutant]:
     ]
     incoming = [(name, bug, partial(make_filtered_verifier, incoming=change)) for name, bug, change in _INCOMING]
     outgoing = [(name, bug, partial(make_filtered_verifier, outgoing=change)) for name, bug, change in _OUTGOING]
-    without_secret = (*incoming, *outgoing, *factories, *verifier_terms.MUTANTS, *verifier_rare.MUTANTS)
+    without_secret: MutantTable = (*incoming, *outgoing, *factories, *verifier_terms.MUTANTS, *verifier_rare.MUTANTS)
     mutants = [Mutant(f"verifier-{name}", Role.VERIFIER, bug, make) for name, bug, make in without_secret]
     with_secret = verifier_terms.MUTANTS_WITH_SECRET
     return mutants + [
