@@ -203,7 +203,7 @@ class PackedEngine(DecoderEngine):
         """Return the keyword arguments that a whole target, a rank's share and a pipeline stage have in common."""
         return {
             "max_positions": positions,
-            "narrow": self.options.dtype == PACKED,
+            "int8_activations": self.options.dtype == PACKED,
             "threads": self.options.threads,
             "kv_bytes": self._kv_bytes,
             "int16_kv": self._int16_kv,
