@@ -8,7 +8,7 @@ step when the verifier polls for a reply. So it can use the target's device and 
 import weakref
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from dspark.drafters.kind import ColocatedTarget, DrafterSpec
 from dspark.models.segments import Target
@@ -17,8 +17,10 @@ from dspark_proto import Buffer
 from dspark_proto.placement import Place
 from dspark_proto.transports import Security
 from dspark_proto.transports.inproc import IN_PROCESS, InprocServer
-from dspark_workers import server
-from dspark_workers.worker import Worker
+
+if TYPE_CHECKING:  # `dspark run` creates an `IndependentWorker` before its first token, which must not wait for these
+    from dspark_workers.server import WorkerSettings
+    from dspark_workers.worker import Worker
 
 LocateRequest = Callable[[int], tuple[int, int] | None]
 """A function from a request's id to its slot in the target's KV cache and its number of committed tokens."""
@@ -32,7 +34,7 @@ class InProcessWorker:
 
     def __init__(self) -> None:
         self._server = InprocServer()
-        self._worker: Worker | None = None
+        self._step: Callable[[], None] = lambda: None
 
     def load(self, target: Target, cache: Any, locate_request: LocateRequest) -> None:
         """Load whatever needs the loaded `target`. Raises UserError if that fails."""
@@ -49,44 +51,46 @@ class InProcessWorker:
         return None
 
     def connect(self) -> _Client:
-        return _Client(self._server, self._run_step)
+        return _Client(self._server, lambda: self._step())
 
-    def _run_step(self) -> None:
-        if (worker := self._worker) is not None:
-            server.run_step(worker, self._server, timeout_ms=0)
+    def _serve_with(self, worker: Worker) -> None:
+        """Let every poll from now on run one step of `worker`."""
+        from dspark_workers.server import run_step
+
+        self._step = partial(run_step, worker, self._server, timeout_ms=0)
 
 
 class IndependentWorker(InProcessWorker):
     """A worker as `dspark worker` builds it, with weights of its own. It answers nothing before `build`."""
 
-    def __init__(self, settings: server.WorkerSettings) -> None:
-        super().__init__()
-        self._settings = settings
-
-    def build(self) -> None:
+    def build(self, settings: WorkerSettings) -> None:
         """Load the drafter, or raise UserError."""
-        self._worker = server.build(self._settings, partial(weakref.finalize, self))
+        from dspark_workers import server
+
+        self._serve_with(server.build(settings, partial(weakref.finalize, self)))
 
 
 class ColocatedWorker(InProcessWorker):
     """A worker whose drafter shares the target's weights or KV cache."""
 
-    def __init__(self, settings: server.WorkerSettings, target: TargetOutline, spec: DrafterSpec) -> None:
+    def __init__(self, settings: WorkerSettings, target: TargetOutline, spec: DrafterSpec) -> None:
         super().__init__()
         self._settings = settings
         self._target = target
         self._spec = spec
 
     def load(self, target: Target, cache: Any, locate_request: LocateRequest) -> None:
+        from dspark_workers import server
+
         def locate(state_slot: int) -> tuple[int, int] | None:
             """Apply `locate_request` to the request that holds the drafter's slot `state_slot`."""
-            leases = (lease for peer in peers.values() for lease in peer.leases.values())
+            leases = (lease for peer in worker.peers.values() for lease in peer.leases.values())
             return next((locate_request(lease.session) for lease in leases if lease.state_slot == state_slot), None)
 
         colocated_target = ColocatedTarget(target, cache, locate)
         register_cleanup = partial(weakref.finalize, self)
-        self._worker = server.build_beside(self._settings, self._target, self._spec, colocated_target, register_cleanup)
-        peers = self._worker.peers  # for `locate`, which had to exist before the worker
+        worker = server.build_beside(self._settings, self._target, self._spec, colocated_target, register_cleanup)
+        self._serve_with(worker)
 
 
 class _Client:

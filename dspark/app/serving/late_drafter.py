@@ -6,6 +6,7 @@ backend, and the *link* is the server's connection to a worker.
 """
 
 import os
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -52,7 +53,8 @@ class LateDrafter:
 
         pair = model.pair
         assert pair.drafter is not None
-        settings = worker_setup.worker_settings(
+        self._make_settings = partial(
+            worker_setup.worker_settings,
             llama_options.for_local_worker(model.child_options),
             worker_setup.drafting_for(pair, drafting),
             LinkOptions(),
@@ -62,7 +64,7 @@ class LateDrafter:
             os.getpid(),  # a worker with a parent takes the server's context length and slots
             remembering,
         )
-        self.worker = IndependentWorker(settings)
+        self.worker = IndependentWorker()
         self._is_pending = True
 
     def load_once_decoding(self, runner: EngineRunner, timeout_s: float) -> None:
@@ -77,7 +79,7 @@ class LateDrafter:
                 self._is_pending = False
                 try:
                     with runner.expecting(timeout_s):
-                        self.worker.build()
+                        self.worker.build(self._make_settings())
                 except Exception as error:  # the answer continues, and the chat shows this error afterwards
                     link.load_error = f"it does not load: {str(error) or type(error).__name__}"
                 else:

@@ -245,8 +245,8 @@ def _make_worker(model, verifier):
         parent_pid=1,  # a worker with a parent takes the verifier's sizes
         remembering=verifier.remembering,
     )
-    worker = IndependentWorker(settings)
-    worker.build()
+    worker = IndependentWorker()
+    worker.build(settings)
     return worker
 
 
