@@ -277,9 +277,10 @@ class GgufContainer:
             raise ModelConfigError(
                 f"{path}: split.count is {count}: its parts must have their names, NAME-00001-of-{count:05}.gguf and on"
             )
-        stated_count = self.optional("split.tensors.count", len(all_tensors))
-        if count > 1 and not len(self.tensors) == len(all_tensors) == stated_count:
-            raise ModelConfigError(f"{path}: the parts do not hold each tensor once: fetch all of them again")
+        if count > 1:
+            stated_count = self.optional("split.tensors.count", len(all_tensors))
+            if not len(self.tensors) == len(all_tensors) == stated_count:
+                raise ModelConfigError(f"{path}: the parts do not hold each tensor once: fetch all of them again")
 
     def header_digest(self) -> bytes:
         """Return a digest that covers all metadata."""
