@@ -72,8 +72,12 @@ class CreditWatch:
         while lease.context_end - end > keep or end < taps_start:
             is_bare = opening_end <= end < taps_start or self._reads_only_tokens()
             max_rows = CONTEXT_CHUNK_ROWS_MAX if is_bare else min(self._piece_rows, self.paced_rows_left or PIECE_ROWS)
-            section_end = taps_start if end < taps_start else lease.context_end
-            section_end = opening_end if end < opening_end else section_end
+            if end < opening_end:
+                section_end = opening_end
+            elif end < taps_start:
+                section_end = taps_start
+            else:
+                section_end = lease.context_end
             chunk_end = min(end + max_rows, section_end)
             if (self.paced_rows_left == 0 and not is_bare) or not self._channel.can_send_bulk():
                 return False
