@@ -156,7 +156,7 @@ class StandInDrafter:
         self.facts = wire.facts
         self.step_deadline_ms = REAL_STEP_DEADLINE_MS if wire.link.clock.real else VIRTUAL_STEP_DEADLINE_MS
         self.epoch = next(_EPOCHS)
-        self.abandoned = False  # true once the verifier has given up the connection
+        self.is_connection_abandoned = False  # true once the verifier has given up the connection
         self.hello: Hello | None = None
         self.hello_frame = b""
         self.grants_credit = True
@@ -194,7 +194,7 @@ class StandInDrafter:
         self.outcomes = {}
         self.answered_rounds = {}
         self.received_frames = []
-        self.abandoned = False
+        self.is_connection_abandoned = False
 
     def parameters(self, hello: Hello, **changes: Any) -> HelloParameters:
         """Return handshake parameters for the harness that are compatible with ``hello``."""
@@ -226,7 +226,7 @@ class StandInDrafter:
         hello = self.current_hello()
         self._capacity_overrides = changes
         self._received_since_accept = False
-        self.abandoned = False
+        self.is_connection_abandoned = False
         self._connection = DrafterConnection(self.parameters(hello, **changes))
         self._receive_hello(self.hello_frame)
         while challenges := self._connection.frames_to_send():
@@ -252,13 +252,13 @@ class StandInDrafter:
     def restart(self) -> Hello:
         """Behave as a drafter that was restarted: the testee must say HELLO again."""
         self.hello = None
-        self.epoch = next(_EPOCHS) if self.abandoned else self.epoch
+        self.epoch = next(_EPOCHS) if self.is_connection_abandoned else self.epoch
         self._wire.send_message(ErrorMessage(ErrorCode.HELLO_REQUIRED, Scope.CONNECTION, 0, "connection"))
         return self.await_hello()
 
     def reconnect_if_abandoned(self) -> None:
         """Reconnect as a new drafter process if the testee has abandoned the connection."""
-        if self.abandoned:
+        if self.is_connection_abandoned:
             self.epoch = next(_EPOCHS)
             self.connect(**self._capacity_overrides)
 
@@ -291,7 +291,7 @@ class StandInDrafter:
         self.received_frames.append(frame)
         return frame
 
-    def drain_frames(self, quiet_ms: int) -> None:
+    def receive_until_quiet(self, quiet_ms: int) -> None:
         """Receive frames until only heartbeats have arrived for ``quiet_ms``."""
         clock = self.link.clock
         end_ns = clock.now_ns() + quiet_ms * NS_PER_MS
@@ -303,9 +303,9 @@ class StandInDrafter:
         except TimedOut:
             return
 
-    def receive_for(self, ms: int) -> None:
-        """Receive frames for ``ms``, without answering any STEP."""
-        end_ns = self.link.clock.now_ns() + ms * NS_PER_MS
+    def receive_for(self, duration_ms: int) -> None:
+        """Receive frames for ``duration_ms``, without answering any STEP."""
+        end_ns = self.link.clock.now_ns() + duration_ms * NS_PER_MS
         try:
             while (remaining_ms := (end_ns - self.link.clock.now_ns()) // NS_PER_MS) > 0:
                 self.receive_frame(remaining_ms)
@@ -331,7 +331,7 @@ class StandInDrafter:
         if not self._received_since_accept:
             self.connect(**self._capacity_overrides)
             return
-        self.abandoned = True
+        self.is_connection_abandoned = True
         for slot in list(self.answered_rounds):
             self._record_outcome(slot, VerifierRoundOutcome.DISCONNECTED)
         self.pending_items = []
@@ -381,7 +381,7 @@ class ManualContextCredit:
 
     def consume(self, rows: int | None = None) -> int:
         """Consume ``rows`` of the received context, or all of it. Return the new credit limit, without sending it."""
-        if self._drafter.abandoned:
+        if self._drafter.is_connection_abandoned:
             raise Unsupported("patience without credit")
         unconsumed_rows = self.rows_sent - self._drafter.connection._credit.rows_consumed
         self._drafter.connection.context_consumed(unconsumed_rows if rows is None else min(rows, unconsumed_rows))
@@ -402,11 +402,11 @@ class ManualContextCredit:
                 self._drafter.receive_frame(what="CONTEXT")
         except TimedOut:
             return
-        self._drafter.drain_frames(QUIET_MS)
+        self._drafter.receive_until_quiet(quiet_ms=QUIET_MS)
 
     def lift_limit(self) -> None:
         """Accept any number of context rows from now on, by granting a total credit of 2^40."""
-        if self._drafter.abandoned:
+        if self._drafter.is_connection_abandoned:
             raise Unsupported("patience without credit")
         connection = self._drafter.connection
         connection._credit.rows_consumed = 2**40 - connection._shared.terms().context_credit_rows
@@ -455,7 +455,7 @@ class VerifierHarness(CaseHarness):
         """Return unanswered STEP items of two slots. Skips the case if the verifier has one round at a time."""
         for _ in range(_ATTEMPTS):
             first = self.await_step()
-            self.drafter.drain_frames(self.stretch_ms(CONCURRENT_MS))
+            self.drafter.receive_until_quiet(quiet_ms=self.stretch_ms(CONCURRENT_MS))
             second = next((item for item in self.drafter.pending_items if item.slot != first.slot), None)
             if second is not None:
                 self.drafter.pending_items.remove(second)
@@ -537,7 +537,7 @@ class VerifierHarness(CaseHarness):
     def await_lost_round(self, item: StepItem) -> VerifierRoundOutcome:
         """Wait for the outcome of a round without a complete reply. Rounds of other slots may end with it."""
         outcome = self.await_outcome(item, 5 * self.drafter.step_deadline_ms + self.facts.deadline_ms)
-        self.drafter.drain_frames(self.stretch_ms(CONCURRENT_MS) if self.link.clock.real else 0)
+        self.drafter.receive_until_quiet(quiet_ms=self.stretch_ms(CONCURRENT_MS) if self.link.clock.real else 0)
         return outcome
 
     def try_reply(self, tamper: Tamper, timeout_ms: int | None = None) -> VerifierRoundOutcome:
@@ -593,7 +593,7 @@ class VerifierHarness(CaseHarness):
             message = self.drafter.receive_frame(what="a PONG").message
             if isinstance(message, Pong) and message.nonce == nonce:
                 return
-            if self.drafter.abandoned:
+            if self.drafter.is_connection_abandoned:
                 self.drafter.reconnect_if_abandoned()
                 self.await_step()
                 self.wire.send_message(Ping(self.drafter.epoch, nonce))

@@ -44,7 +44,7 @@ def refused_rows_stay_counted(harness: VerifierHarness) -> None:
     """The harness fails rows beyond the credit, whichever slot generation they belong to."""
     harness.credit.connect_with_limit(rows=8)
     _refuse_first_context(harness)
-    harness.drafter.drain_frames(QUIET_MS)
+    harness.drafter.receive_until_quiet(quiet_ms=QUIET_MS)
     harness.credit.grant()
     harness.run_valid_round()
 
@@ -125,7 +125,7 @@ def repeated_credit_update(harness: VerifierHarness) -> None:
     harness.drafter.connection.frames_to_send()  # discard the automatic credit update
     for _ in range(3):
         harness.wire.send_message(_credit_update(harness, total))
-    harness.drafter.drain_frames(QUIET_MS)
+    harness.drafter.receive_until_quiet(quiet_ms=QUIET_MS)
     if harness.credit.rows_sent > total:
         raise CaseFailed(f"at most {total} rows", f"{harness.credit.rows_sent} rows")
     harness.credit.grant()

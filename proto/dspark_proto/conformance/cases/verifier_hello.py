@@ -87,7 +87,7 @@ def keeps_within_rounds_in_flight(harness: VerifierHarness) -> None:
     harness.drafter.connect(max_in_flight=2)
     for _ in range(3):
         item = harness.await_step()
-        harness.drafter.receive_for(harness.drafter.step_deadline_ms // 10)
+        harness.drafter.receive_for(duration_ms=harness.drafter.step_deadline_ms // 10)
         unanswered = 1 + len(harness.drafter.pending_items)
         if unanswered > 2:
             raise CaseFailed("at most 2 unanswered rounds", str(unanswered))

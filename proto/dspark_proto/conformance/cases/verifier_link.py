@@ -49,7 +49,7 @@ def one_unresolved_round_per_slot(harness: VerifierHarness) -> None:
     harness.drafter.connect()
     item = harness.await_step()
     harness.build_reply(item)  # the reply is never sent
-    harness.drafter.receive_for(harness.drafter.step_deadline_ms * 2 // 3)
+    harness.drafter.receive_for(duration_ms=harness.drafter.step_deadline_ms * 2 // 3)
     pending_items = harness.drafter.pending_items
     same_slot_items = [
         other for other in pending_items if (other.slot, other.generation) == (item.slot, item.generation)
@@ -76,14 +76,14 @@ def keeps_within_credit(harness: VerifierHarness) -> None:
     harness.drafter.connect(context_credit_rows=2)
     try:
         for _ in range(20):
-            harness.drafter.receive_frame(100)
+            harness.drafter.receive_frame(timeout_ms=100)
     except TimedOut:
         pass
     if harness.credit.rows_sent > 2:
         raise CaseFailed("at most 2 rows", f"{harness.credit.rows_sent} rows")
     for _ in range(3):
         harness.credit.grant()
-        harness.drafter.drain_frames(100)
+        harness.drafter.receive_until_quiet(quiet_ms=100)
     harness.run_valid_round()
 
 
@@ -92,16 +92,17 @@ def credit_of_other_epoch(harness: VerifierHarness) -> None:
     harness.drafter.grants_credit = False
     harness.drafter.connect(context_credit_rows=1)
     harness.wire.send_message(Pong(harness.drafter.epoch ^ 1, nonce=0, load_permille=0, credit_limit=1000))
-    harness.drafter.drain_frames(100)
+    harness.drafter.receive_until_quiet(quiet_ms=100)
     if harness.credit.rows_sent > 1:
         raise CaseFailed("at most 1 row", f"{harness.credit.rows_sent} rows")
 
 
 @CTX.case(102, "a total of credit below the last one", "REQ-CTX-4", bug="credit that is taken back")
 def lower_credit_is_ignored(harness: VerifierHarness) -> None:
+    """The verifier must ignore a credit limit that is lower than an earlier limit, and keep running rounds."""
     harness.drafter.grants_credit = False
     harness.drafter.connect(context_credit_rows=2)
-    harness.drafter.drain_frames(100)
+    harness.drafter.receive_until_quiet(quiet_ms=100)
     harness.credit.grant()
     harness.wire.send_message(Pong(harness.drafter.epoch, nonce=0, load_permille=0, credit_limit=1))
     for _ in range(12):
@@ -117,7 +118,8 @@ def resends_context_after_reset(harness: VerifierHarness) -> None:
     harness.build_reply(item)  # the reply is never sent, so the slot times out and is reset
     harness.await_lost_round(item)
     next_item = harness.await_step(item.slot)
-    if next_item.tap_first + next_item.tap_rows != next_item.anchor_position or next_item.generation == item.generation:
+    context_end = next_item.tap_first + next_item.tap_rows  # the item's first context position, plus its row count
+    if context_end != next_item.anchor_position or next_item.generation == item.generation:
         raise CaseFailed("all positions before the anchor in a new generation", f"from {next_item.tap_first}")
     harness.answer(next_item)
     harness.run_valid_round()
@@ -135,11 +137,11 @@ def refused_round_is_not_committed(harness: VerifierHarness) -> None:
     101, "the rows that were sent are the ones that count", "REQ-DIG-1", bug="a commit of tokens from another round"
 )
 def commits_drafted_tokens(harness: VerifierHarness) -> None:
-    """The harness knows the drafted tokens, and fails a digest over other tokens."""
+    """The verifier must commit the tokens drafted in that round. The harness checks this by the next prefix digest."""
     harness.drafter.connect()
-    for shift in range(12):
+    for token_id_offset in range(0, 60, 5):  # each of the 12 rounds drafts different tokens
         item = harness.await_step()
-        reply = harness.build_reply(item, harness.make_rows(item, shift * 5))
+        reply = harness.build_reply(item, harness.make_rows(item, shift=token_id_offset))
         harness.wire.send(*reply.frames)
         harness.await_outcome(item)
 
@@ -372,7 +374,7 @@ def sends_pings(harness: VerifierHarness) -> None:
     harness.await_step()
     pings = 0
     for _ in range(200):
-        if isinstance(harness.drafter.receive_frame(harness.stretch_ms(1000), "a PING").message, Ping):
+        if isinstance(harness.drafter.receive_frame(timeout_ms=harness.stretch_ms(1000), what="a PING").message, Ping):
             pings += 1
         if pings == 3:
             return
@@ -471,7 +473,7 @@ def _answer_rounds(count: int, harness: VerifierHarness) -> None:
 def no_session_after_drain(harness: VerifierHarness) -> None:
     harness.connect_and_run_round()
     harness.wire.send_message(Drain(harness.drafter.epoch, 5000))
-    harness.drafter.drain_frames(0)
+    harness.drafter.receive_until_quiet(quiet_ms=0)
     log_start = len(harness.drafter.received_frames)
     _answer_rounds(60, harness)
     if harness.drafter.received(Open, since=log_start):
@@ -482,7 +484,7 @@ def no_session_after_drain(harness: VerifierHarness) -> None:
 def drain_of_other_epoch(harness: VerifierHarness) -> None:
     harness.connect_and_run_round()
     harness.wire.send_message(Drain(harness.drafter.epoch ^ 1, 5000))
-    harness.drafter.drain_frames(0)
+    harness.drafter.receive_until_quiet(quiet_ms=0)
     log_start = len(harness.drafter.received_frames)
     _answer_rounds(60, harness)
     if not harness.drafter.received(Open, since=log_start):
@@ -583,7 +585,7 @@ def frame_by_frame(harness: VerifierHarness) -> None:
         item = harness.await_step()
         for frame in harness.build_reply(item).frames:
             harness.wire.send(frame)
-            harness.drafter.receive_for(harness.drafter.step_deadline_ms // 10)
+            harness.drafter.receive_for(duration_ms=harness.drafter.step_deadline_ms // 10)
         if harness.await_outcome(item) not in (VerifierRoundOutcome.COMMITTED, VerifierRoundOutcome.CLOSED):
             raise CaseFailed("the round committed", harness.await_outcome(item).value)
 
@@ -604,7 +606,7 @@ def reply_among_pings(harness: VerifierHarness) -> None:
 def replies_out_of_order(harness: VerifierHarness) -> None:
     harness.drafter.connect()
     first_item = harness.await_step()
-    harness.drafter.drain_frames(20)
+    harness.drafter.receive_until_quiet(quiet_ms=20)
     other_slot_items = [item for item in harness.drafter.pending_items if item.slot != first_item.slot]
     if not other_slot_items:
         harness.answer(first_item)

@@ -2,7 +2,8 @@
 
 The ranks coordinate outside the wire protocol (SPEC.md 2), so the harness cannot make one rank disagree. It can only
 detect duplicates: a second HELLO (the handshake), or a round that several ranks each ask for, commit or reset.
-A STEP *item* asks for one round of drafts for the request in one slot. A *commit* reports how many were accepted.
+A STEP *item* asks for one round of drafts after the *anchor*, the last committed token of the request in a slot.
+A *commit* reports how many were accepted. A slot's *generation* is a counter that rises when its state is discarded.
 
 Each case gives its number, title, requirement, and the bug that it would catch. `harness` plays the drafter, and fails
 the case on any invalid frame. `harness.drafter` is the simulated drafter process, and `harness.wire` sends raw frames.
@@ -41,7 +42,7 @@ def _require_once(event_name: str, counts: Counter[Key]) -> None:
 def one_connection(harness: VerifierHarness) -> None:
     initial_connections = harness.wire.connection_count()
     _run_rounds(harness)
-    if harness.drafter.abandoned or harness.wire.connection_count() > initial_connections:
+    if harness.drafter.is_connection_abandoned or harness.wire.connection_count() > initial_connections:
         raise CaseFailed(
             "one HELLO on one connection", f"{harness.wire.connection_count() - initial_connections} more connections"
         )
@@ -49,7 +50,7 @@ def one_connection(harness: VerifierHarness) -> None:
 
 @TPR.case(101, "a round is asked for once", "REQ-ROL-2", bug="ranks that choose depth or anchor for themselves")
 def one_step_item_per_round(harness: VerifierHarness) -> None:
-    """An identical item is a retry, which is allowed, so it counts only once."""
+    """The verifier must not send two different items for a round. It may retry with an identical item."""
     distinct_items = dict.fromkeys(_run_rounds(harness))
     _require_once("STEP item", Counter(Key(item.slot, item.generation, item.round) for item in distinct_items))
 
@@ -74,7 +75,7 @@ def one_commit_per_round(harness: VerifierHarness) -> None:
 
 @TPR.case(103, "a lost generation is reset once", "REQ-ROL-2", bug="ranks that each take a new generation")
 def one_reset_per_timeout(harness: VerifierHarness) -> None:
-    """After a timeout, a verifier may discard a slot's state and raise its *generation*, with at most one RESET."""
+    """The verifier must send at most one RESET when a timeout makes it start a new generation of a slot."""
     harness.connect_and_run_round()
     first_frame_index = len(harness.drafter.received_frames)
     item = harness.await_step()

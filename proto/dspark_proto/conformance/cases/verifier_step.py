@@ -95,7 +95,7 @@ def scope_overrides_code(harness: VerifierHarness) -> None:
 def error_for_free_slot(harness: VerifierHarness) -> None:
     accept = harness.drafter.connect()
     harness.run_valid_round()
-    harness.drafter.drain_frames(0)
+    harness.drafter.receive_until_quiet(quiet_ms=0)
     used_slots = {frame.prefix.slot for frame in harness.drafter.received_frames}
     unused_slot = next((slot for slot in range(accept.max_slots) if slot not in used_slots), None)
     if unused_slot is None:
@@ -129,7 +129,7 @@ def one_of_two_times_out(harness: VerifierHarness) -> None:
     first_item, second_item = harness.await_two_steps()
     harness.build_reply(first_item)  # the reply is built, but never sent
     # Wait, so that the third round is still in time when the first expires.
-    harness.drafter.receive_for(harness.drafter.step_deadline_ms * 6 // 10)
+    harness.drafter.receive_for(duration_ms=harness.drafter.step_deadline_ms * 6 // 10)
     harness.answer(second_item)
     expect_outcome(harness.await_outcome(second_item), VerifierRoundOutcome.COMMITTED)
     third_item = harness.await_step(second_item.slot)
@@ -150,7 +150,7 @@ def reply_just_in_time(harness: VerifierHarness) -> None:
     harness.connect_and_run_round()
     item = harness.await_step()
     reply = harness.build_reply(item)
-    harness.drafter.receive_for(harness.drafter.step_deadline_ms * 7 // 10)
+    harness.drafter.receive_for(duration_ms=harness.drafter.step_deadline_ms * 7 // 10)
     harness.wire.send(*reply.frames)
     expect_outcome(harness.await_outcome(item), VerifierRoundOutcome.COMMITTED, VerifierRoundOutcome.CLOSED)
 

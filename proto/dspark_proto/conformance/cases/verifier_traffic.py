@@ -28,7 +28,11 @@ _BURST_FRAMES = 150
 
 def _expect_same_connection(harness: VerifierHarness, serial: int | None, expected: str = "one connection") -> None:
     """Require that the verifier has sent no other HELLO since the HELLO with this serial number."""
-    if harness.drafter.abandoned or harness.drafter.hello is None or harness.drafter.hello.serial != serial:
+    if (
+        harness.drafter.is_connection_abandoned
+        or harness.drafter.hello is None
+        or harness.drafter.hello.serial != serial
+    ):
         raise CaseFailed(expected, "another HELLO", actual_frame=harness.drafter.hello_frame)
 
 
@@ -134,7 +138,7 @@ def replies_count_as_life(harness: VerifierHarness) -> None:
     serial = None if harness.drafter.hello is None else harness.drafter.hello.serial
     pings = 0
     for _ in harness.wire.until_timeout("PINGs of 6 heartbeats"):
-        harness.drafter.receive_for(harness.stretch_ms(25))
+        harness.drafter.receive_for(duration_ms=harness.stretch_ms(25))
         harness.run_valid_round()
         pings = sum(isinstance(frame.message, Ping) for frame in harness.drafter.received_frames)
         if pings >= 6:
@@ -159,7 +163,7 @@ def late_pong(harness: VerifierHarness) -> None:
     for _ in harness.wire.until_timeout("a PING"):
         if isinstance(harness.drafter.receive_frame(what="a PING").message, Ping):
             break
-    harness.drafter.receive_for(accept.heartbeat_ms * 22 // 10)
+    harness.drafter.receive_for(duration_ms=accept.heartbeat_ms * 22 // 10)
     harness.drafter.answers_pings = True
     _expect_same_connection(harness, accept.serial, "the same connection after more than two heartbeats")
     harness.answer(item)
