@@ -101,7 +101,7 @@ def time_llama_mtp_head(gpu: int) -> DoctorOutcome:
             raise CannotCheckError("it needs 2 GiB of free disk space for temporary files")
         target = write_qwen_with_head(Path(folder))
         outline = open_outline(str(target))
-        head_name = mtp.name_of(str(target))
+        head_name = mtp.head_location(str(target))
         spec = on_llama_cpp.read(head_name, outline.config)
         drafting = DraftedRounds(on_llama_cpp.load(Path(head_name), outline, load_settings), spec, load_settings)
         table = _time_rounds(drafting, _MTP_DEPTH, spec.vocab_size)

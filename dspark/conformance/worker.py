@@ -52,8 +52,8 @@ class WorkerStateMachine:
         self._worker.expire(now_ns)
         return self._take_sent_frames()
 
-    def held(self) -> dict[str, int]:
-        """Report no leaked resources, since the harness asks a worker for those with a STATS message."""
+    def leaked_resources(self) -> dict[str, int]:
+        """Return nothing, since the harness finds a worker's leaks with a STATS message."""
         return {}
 
     def _take_sent_frames(self) -> list[bytes]:
@@ -101,24 +101,26 @@ def _tiny_drafters() -> tuple[_TinyDrafter, _TinyDrafter]:
     with tempfile.TemporaryDirectory(prefix="dspark-conformance-") as folder:
         root = Path(folder)
         target = write_target(root / "target", scale=0.04)
-        drafter = write_drafter(root / "drafter", target)
         source = open_target(str(target))
+        tokenizer_digest = tokenizer_hash(source.tokenizer())
+
+        drafter = write_drafter(root / "drafter", target)
         checkpoint = DrafterCheckpoint(drafter)
         network = checkpoint.network(load_embedding(source), max_positions=512)
-        identity = CheckpointSpec(drafter, checkpoint.config).compatibility(source, tokenizer_hash(source.tokenizer()))
-        spec = draft_model.read(str(target), source.config)
-        model_identity = spec.compatibility(source, identity.tokenizer_hash)
+        block_spec = CheckpointSpec(drafter, checkpoint.config)
+        block_facts = Facts(block_spec.compatibility(source, tokenizer_digest), version_1=True)
+        new_block_drafter = partial(BlockDrafter, network, checkpoint.draft_ids, slots=4, length=512)
+
+        model_spec = draft_model.read(str(target), source.config)
+        model_facts = Facts(model_spec.compatibility(source, tokenizer_digest), deterministic=True)
         model, _ = load_for_serving(source, device="cpu", dtype="fp32", max_positions=512)
-    new_block_drafter = partial(BlockDrafter, network, checkpoint.draft_ids, slots=4, length=512)
 
     def new_model_drafter() -> ModelDrafter:
         contexts = ModelContexts(model, slots=4, capacity=512)
-        return ModelDrafter(contexts, spec.vocab_size, spec.vocab_size, draft_model.STOP_BELOW)
+        return ModelDrafter(contexts, model_spec.vocab_size, model_spec.vocab_size, draft_model.STOP_BELOW)
 
-    return (
-        _TinyDrafter(new_block_drafter, Facts(identity, version_1=True), checkpoint.config.block_size),
-        _TinyDrafter(new_model_drafter, Facts(model_identity, deterministic=True), spec.max_depth),
-    )
+    block_drafter = _TinyDrafter(new_block_drafter, block_facts, checkpoint.config.block_size)
+    return block_drafter, _TinyDrafter(new_model_drafter, model_facts, model_spec.max_depth)
 
 
 @lru_cache(maxsize=1)
@@ -132,10 +134,10 @@ def _tiny_mtp_drafter() -> _TinyDrafter:
 
     folder = tempfile.TemporaryDirectory(prefix="dspark-conformance-")  # it lives as long as the closure `load`
     target = open_outline(str(tiny_hybrid.write(Path(folder.name))))
-    spec = mtp.inside(folder.name, target)  # describes the target's built-in MTP head
+    spec = mtp.builtin_head_spec(folder.name, target)
 
     def load() -> Any:
-        return mtp.load(Path(mtp.name_of(folder.name)), target, LoadSettings("cpu", "fp32", slots=4, length=512))
+        return mtp.load(Path(mtp.head_location(folder.name)), target, LoadSettings("cpu", "fp32", slots=4, length=512))
 
     facts = Facts(spec.compatibility(target, tokenizer_hash(target.tokenizer())), deterministic=True)
     return _TinyDrafter(load, facts, spec.max_depth)

@@ -259,7 +259,7 @@ def _read_requested_mtp_head(target_name: str, target: TargetOutline, say: Calla
         graph = on_llama_cpp.read_bundled(mtp.METHOD, target_name, target)
         say(f"{_DRAFTS_COME_FROM} the {graph.description}")
         return graph
-    head = mtp.inside(target_name, target)
+    head = mtp.builtin_head_spec(target_name, target)
     say(f"{_DRAFTS_COME_FROM} the MTP head in the target's {head.place}")
     return head
 
@@ -275,7 +275,7 @@ def _find_mtp_head(
     if finding.may_bundle(mtp.METHOD, target):  # only llama.cpp knows its layout
         return None
     try:
-        head = mtp.inside(target_name, target, revision)
+        head = mtp.builtin_head_spec(target_name, target, revision)
     except NoHeadError:
         if isinstance(target, SourceOutline) and target.gguf and families.has_mtp(architecture_of(target)):
             say(_MISSING_HEAD_HINT)

@@ -330,7 +330,7 @@ def _implied_drafter(method: str | None, target_name: str, outline: TargetOutlin
     checkpoint, or the drafter that ships for the target. Only `drafter_choice` looks further.
     """
     if method == mtp.METHOD:
-        return mtp.name_of(target_name, revision)
+        return mtp.head_location(target_name, revision)
     if method not in (None, dspark_checkpoint.METHOD):
         raise ModelConfigError(f'--speculative-config: the method {method} needs a "model": "ORG/NAME"')
     option = """--speculative-config '{"method": "dspark", "model": "run/checkpoint"}'"""

@@ -50,7 +50,7 @@ def run(
             f"--context {context} and --turns {repetitions} take {max_positions} positions, which the target lacks"
         )
     tokens = [text[at % len(text)] for at in range(max_positions)]
-    drafter = mtp.load(mtp.inside(name, outline).location, outline, loading)
+    drafter = mtp.load(mtp.builtin_head_spec(name, outline).location, outline, loading)
     sampler = sampler_for(drafter, model.description.vocab_size, 1)
     slots = DraftSlots(drafter, 1, max_positions)
     cache = model.new_cache(2, max_positions)

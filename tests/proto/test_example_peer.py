@@ -216,7 +216,7 @@ class Machine:
         self.peer.expire(now_ns / 1e9)
         return []
 
-    def held(self) -> dict[str, int]:
+    def leaked_resources(self) -> dict[str, int]:
         return {"slots": sum(slot.session is not None for slot in self.peer.slots)}
 
 

@@ -133,7 +133,7 @@ def find_drafter(settings: WorkerSettings) -> tuple[TargetOutline, DrafterKind, 
         location = default_drafter(settings.target, "--drafter ORG/NAME", logger.info, outline=target)
     else:
         location = settings.drafter.as_posix()  # a name on the hub must keep its slash on Windows
-    location = mtp.name_of(settings.target) if location == mtp.METHOD else location
+    location = mtp.head_location(settings.target) if location == mtp.METHOD else location
     kind = kind_of(location)
     may_use_llama_cpp = kind is mtp and settings.draft_shortlist is None
     if may_use_llama_cpp and on_llama_cpp.should_run_mtp(location, settings.engine_options):

@@ -75,7 +75,7 @@ def check_draft_model(device: str) -> str:
 def check_mtp_head(device: str) -> str:
     """Check that a tiny MTP head drafts the same on `device` as on the CPU."""
     with _tiny_target(write_target_with_mtp_head) as target:
-        return rounds(target, Path(mtp.name_of(str(target))), device)
+        return rounds(target, Path(mtp.head_location(str(target))), device)
 
 
 def check_deepseek_drafter(device: str) -> str:

@@ -204,7 +204,7 @@ def _drafter_name(key: str, questions: Facts) -> str:
     """Return the name by which the role opens the drafter that `_inspect_drafters` reports under `key`."""
     if key not in questions["drafters"]:
         return _default_drafter(questions)
-    return mtp.name_of(questions["target"]) if key == mtp.METHOD else key
+    return mtp.head_location(questions["target"]) if key == mtp.METHOD else key
 
 
 def _default_drafter(questions: Facts) -> str:
@@ -331,7 +331,7 @@ def _inspect_drafters(questions: Facts) -> dict[str, Facts]:
 
 
 def _inspect_drafter(name: str, questions: Facts) -> Facts:
-    name = mtp.name_of(questions["target"]) if name == mtp.METHOD else name
+    name = mtp.head_location(questions["target"]) if name == mtp.METHOD else name
     drafter_kind = kind_of(name)
     method = questions.get("method")
     inspectors: dict[DrafterKind, _Inspector] = {

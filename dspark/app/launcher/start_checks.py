@@ -247,7 +247,7 @@ def _local_name(cluster: ClusterSpec, host: str, name: str) -> str | None:
         return name
     if name.startswith(mtp.PREFIX):
         model = _local_name(cluster, host, name.removeprefix(mtp.PREFIX))
-        return model and mtp.name_of(model)
+        return model and mtp.head_location(model)
     is_local = cluster.backend == "local"
     if name == EMBEDDED:
         try:

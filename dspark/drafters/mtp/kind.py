@@ -101,15 +101,15 @@ class MtpSpec:
         )
 
 
-def name_of(target_name: str, revision: str | None = None) -> str:
+def head_location(target_name: str, revision: str | None = None) -> str:
     """Return the value of `--drafter` that names a target's head. `revision` applies to a model on the hub."""
     is_local = Path(target_name).expanduser().exists()
     return PREFIX + (f"{target_name}@{revision}" if revision and not is_local else target_name)
 
 
-def inside(target_name: str, target: TargetOutline, revision: str | None = None) -> MtpSpec:
+def builtin_head_spec(target_name: str, target: TargetOutline, revision: str | None = None) -> MtpSpec:
     """Describe the target's built-in head. Raises NoHeadError, or ModelConfigError if the head cannot be used."""
-    return _build_spec(name_of(target_name, revision), head_of(target), target.config)
+    return _build_spec(head_location(target_name, revision), head_of(target), target.config)
 
 
 def claims(where: str) -> bool:

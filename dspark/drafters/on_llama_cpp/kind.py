@@ -286,7 +286,7 @@ def read_bundled(method: str, target_name: str, target: TargetOutline, revision:
 
 def name_bundled(method: str, target_name: str, revision: str | None = None) -> str:
     """Return `METHOD:MODEL`, which names the target's best ranked drafter of a method."""
-    return method + mtp.name_of(target_name, revision).removeprefix(mtp.METHOD)
+    return method + mtp.head_location(target_name, revision).removeprefix(mtp.METHOD)
 
 
 def read_companion(where: str, method: str, companion_file: companion.Companion, target: TargetOutline) -> GraphSpec:

@@ -85,7 +85,7 @@ def test_the_memory_plan_counts_the_heads_matrices_in_their_own_format(original,
     tensors = with_shared_matrices(head_of(outline), outline)
     float_matrix = tensors.pop("model.join.weight")  # which is quantised to 8 bits when it is loaded
     loaded_bytes = sum(tensor.data.nbytes for tensor in tensors.values()) + float_matrix.data.nbytes / 4
-    footprint = mtp.inside(str(path), outline).footprint(ModelEngineOptions(dtype="packed"))
+    footprint = mtp.builtin_head_spec(str(path), outline).footprint(ModelEngineOptions(dtype="packed"))
     assert footprint.weight_bytes == pytest.approx(loaded_bytes, rel=0.03)
 
 

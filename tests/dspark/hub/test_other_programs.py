@@ -138,7 +138,7 @@ def test_the_head_of_such_a_model_is_found_without_the_hub(home, hub, name):
     hybrid_files.write_gguf(directory, models / FOLDER / "Tiny-1B-Q4_K_M.gguf", keep=lambda name: "blk.4." not in name)
     hybrid_files.write_gguf(directory, models / FOLDER / "mtp-Tiny-1B-Q8_0.gguf")
     outline = open_outline(name)
-    assert mtp.read(mtp.name_of(name), outline.config).place == "companion file mtp-Tiny-1B-Q8_0.gguf"
+    assert mtp.read(mtp.head_location(name), outline.config).place == "companion file mtp-Tiny-1B-Q8_0.gguf"
     assert hub.asked == []
 
 

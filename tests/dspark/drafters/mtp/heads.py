@@ -31,7 +31,7 @@ class Named(NamedTuple):
 
 def load(target, slots=3, length=128, dtype="fp32", device="cpu", where=None, **options):
     loading = LoadSettings(device, dtype, slots, length, 1, **({"stop_below": 0.0} | options))
-    return mtp.load(Path(where or mtp.name_of(str(target))), open_outline(str(target)), loading)
+    return mtp.load(Path(where or mtp.head_location(str(target))), open_outline(str(target)), loading)
 
 
 def parts_of(target, dtype="packed", depth=3, **options):

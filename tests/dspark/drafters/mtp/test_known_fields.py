@@ -15,7 +15,7 @@ from tests.dspark.models.hybrid_files import write_gguf
 
 
 def read_head(target):
-    kind.read(kind.name_of(str(target)), open_outline(str(target)).config)
+    kind.read(kind.head_location(str(target)), open_outline(str(target)).config)
 
 
 @pytest.mark.parametrize(

@@ -114,7 +114,7 @@ def test_swapped_halves_of_the_join_would_show(checkpoint, tmp_path):
 def test_from_a_gguf_the_logits_are_those_of_llama_cpp(with_llama_cpp, tmp_path):
     file = qwen4_head.write_gguf(tmp_path)
     loading = LoadSettings("cpu", "fp32", 1, 128, 1, stop_below=0.0)
-    theirs = on_llama_cpp.load(Path(mtp.name_of(str(file))), open_outline(str(file)), loading)
+    theirs = on_llama_cpp.load(Path(mtp.head_location(str(file))), open_outline(str(file)), loading)
     # llama.cpp's head has one more position at the start: the first token, with a hidden state of zeros.
     taps = np.concatenate([np.zeros_like(TAP_BITS[:1]), TAP_BITS])
     ours = drafted_logits(load(file), 0, [start + 1 for start in ROUND_STARTS], taps, [TOKENS[0], *TOKENS])
@@ -124,7 +124,7 @@ def test_from_a_gguf_the_logits_are_those_of_llama_cpp(with_llama_cpp, tmp_path)
 
 def test_a_variant_that_only_llama_cpp_reads_keeps_its_head(with_llama_cpp, tmp_path):
     """This file has biases in its attention."""
-    assert on_llama_cpp.claims(mtp.name_of(str(write_indexer_model(tmp_path, "qwen4exp"))))
+    assert on_llama_cpp.claims(mtp.head_location(str(write_indexer_model(tmp_path, "qwen4exp"))))
 
 
 def test_a_head_with_streams_fits_no_target_without_them(checkpoint, dense):
@@ -134,7 +134,7 @@ def test_a_head_with_streams_fits_no_target_without_them(checkpoint, dense):
         (dense, directory, "64, and the target 256"),
     ):
         with pytest.raises(ModelConfigError, match=f"residual streams of the total width {widths}"):
-            mtp.read(mtp.name_of(str(head)), open_target(str(target)).config)
+            mtp.read(mtp.head_location(str(head)), open_target(str(target)).config)
 
 
 @pytest.mark.slow

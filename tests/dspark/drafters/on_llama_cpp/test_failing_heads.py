@@ -48,4 +48,4 @@ def test_a_sound_head_passes_its_trial(name, files, tmp_path):
 def test_a_worker_does_not_give_llama_cpp_a_head_that_it_refuses(tmp_path):
     """This file has no vocabulary, which only llama.cpp asks for."""
     file = write_gguf(tiny_hybrid.write(tmp_path / "model"), tmp_path / "model.gguf", metadata={"vocab_size": 288})
-    assert not kind.should_run_mtp(mtp.name_of(str(file)), ModelEngineOptions(engine="llama.cpp"))
+    assert not kind.should_run_mtp(mtp.head_location(str(file)), ModelEngineOptions(engine="llama.cpp"))
