@@ -295,16 +295,16 @@ def open_outline(
     digest_whole_files: bool = False,
     revision: str | None = None,
     *,
-    in_parts: bool = False,
+    partial_download: bool = False,
 ) -> TargetOutline:
     """Open the outline of any target that `open_target` takes, or raise ModelConfigError.
 
-    `revision` and `in_parts` apply to a model on the hub. With `in_parts`, only the tensors that are read are
-    downloaded, unless whole files must be digested. Otherwise the files that hold them are downloaded.
+    `revision` and `partial_download` apply to a model on the hub. With `partial_download`, only the tensors that are
+    read are downloaded, unless whole files must be digested. Otherwise the files that hold them are downloaded.
     """
     where = canonical_name(kept_files.locate_name(where))
     files = None if where == EMBEDDED else find_files(where, revision)
-    if in_parts and not digest_whole_files and (partial := _open_partial_outline(where, files)) is not None:
+    if partial_download and not digest_whole_files and (partial := _open_partial_outline(where, files)) is not None:
         return partial
     if files is None:
         located = locate(where, digest_whole_files)

@@ -73,8 +73,8 @@ PORT_MAX = 65535
 
 AtExit = Callable[[Callable[[], None]], object]
 NO_SHORTLIST_MESSAGE = (
-    "is no MTP head that dspark computes itself, nor a draft model on one rank of the engine packed, and only those "
-    "have one: leave it out"
+    "does not support a shortlist: leave it out. Only an MTP head that dspark computes itself, or a draft model on one "
+    "rank with --engine packed, supports it"
 )
 
 
@@ -86,7 +86,7 @@ class WorkerSettings:
       that from the drafter and the memory.
     - `security` protects the link. An address that other machines can reach needs a secret, CURVE keys or TLS files.
     - `parent_pid` is set if `dspark serve` or `dspark join` has started this worker.
-    - `copy` enables prompt lookup, and `work_ahead` drafting during the verification.
+    - `copy` enables prompt lookup. `work_ahead` lets the worker draft while the target verifies.
     - `stop_below` ends a chain of drafts once it is less likely than this to be accepted in full.
     - `draft_shortlist` limits the LM head to this many token ids, and `draft_reach` is the draft context window.
     - `draft_turns` holds the turn markers of a draft model's chat template. Only `dspark join` sets it.
@@ -126,7 +126,7 @@ class WorkerSettings:
 
 def find_drafter(settings: WorkerSettings) -> tuple[TargetOutline, DrafterKind, DrafterSpec, LoadSettings]:
     """Return the target, the drafter and how to load it. Raises ModelConfigError if they are incompatible."""
-    target = open_outline(settings.target, settings.digest_whole_files, in_parts=True)
+    target = open_outline(settings.target, settings.digest_whole_files, partial_download=True)
     if settings.drafter is None:
         from dspark.startup.drafter_choice import default_drafter  # it imports pydantic, which a local worker can skip
 
@@ -146,25 +146,24 @@ def find_drafter(settings: WorkerSettings) -> tuple[TargetOutline, DrafterKind, 
     if isinstance(spec, GraphSpec):
         spec.check_runs_in_worker()
     loading = _make_load_settings(settings, spec)
-    if settings.draft_shortlist is not None and not _has_shortlist(kind, spec, loading):
+    if settings.draft_shortlist is not None and not _supports_shortlist(kind, spec, loading):
         raise UserError(f"--draft-shortlist: {spec.location} {NO_SHORTLIST_MESSAGE}")
     return target, kind, spec, loading
 
 
-def _has_shortlist(kind: DrafterKind, spec: DrafterSpec, loading: LoadSettings) -> bool:
+def _supports_shortlist(kind: DrafterKind, spec: DrafterSpec, loading: LoadSettings) -> bool:
     return takes_shortlist(spec.engine(loading.options)) if isinstance(spec, ModelSpec) else kind is mtp
 
 
 def _make_load_settings(settings: WorkerSettings, spec: DrafterSpec) -> LoadSettings:
     """Convert the worker's settings to the settings with which its drafter is loaded."""
-    length = min(
-        given_or(settings.max_context, spec.max_context), spec.max_context, spec.draft_window or spec.max_context
-    )
+    requested_context = given_or(settings.max_context, spec.max_context)
+    max_context = min(requested_context, spec.max_context, spec.draft_window or spec.max_context)
     return LoadSettings(
         settings.device,
         settings.dtype,
         settings.slots,
-        length,
+        max_context,
         settings.threads,
         settings.copy,
         settings.group,

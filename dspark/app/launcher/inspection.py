@@ -214,7 +214,7 @@ def _default_drafter(questions: Facts) -> str:
 
 def _open_outline(questions: Facts) -> TargetOutline:
     """Open the target as its role will. A worker downloads only the tensors that it reads, even of a GGUF."""
-    return open_outline(questions["target"], questions["whole"], in_parts=questions["kind"] == WORKER)
+    return open_outline(questions["target"], questions["whole"], partial_download=questions["kind"] == WORKER)
 
 
 def _facts_or_error(inspector: Callable[..., Facts], *arguments: object) -> Facts:
@@ -254,7 +254,7 @@ def _inspect_target(
     `ModelRequirements`.
     """
     if kind != SPARK:  # workers and vLLM take any family, and a worker does not have all its weights
-        outline = open_outline(name, digests_whole_files, in_parts=kind == WORKER)
+        outline = open_outline(name, digests_whole_files, partial_download=kind == WORKER)
         facts: Facts = {"digest": outline.identity()}
         if kind == VLLM and isinstance(outline, DirectoryOutline):
             with suppress(UserError):  # vLLM has yet to download them

@@ -163,7 +163,7 @@ class ModelRequirements:
         from dspark.targets.identity import tokenizer_hash
         from dspark.targets.outline import open_outline
 
-        outline = open_outline(target, in_parts=self.kind == WORKER)
+        outline = open_outline(target, partial_download=self.kind == WORKER)
         method = self.method if self.method in METHODS else None
         for drafter in drafters:
             speculative_config = SpeculativeConfig(model=drafter, method=method, num_speculative_tokens=self.depth)

@@ -82,13 +82,15 @@ class MtpSpec:
         """Do nothing, because a verifier needs only the head's digest."""
 
     def required_tensors(self, target: TargetOutline) -> RequiredTensors:
-        return required_tensors_of(_find_head(self.location.as_posix(), in_parts=not target.digest_whole_files), target)
+        return required_tensors_of(
+            _find_head(self.location.as_posix(), partial_download=not target.digest_whole_files), target
+        )
 
     def compatibility(self, target: TargetOutline, tokenizer_hash: bytes) -> Compatibility:
         """Return the identity for the handshake. It lists all tokens, even if the worker computes fewer logits."""
         digest = self.digest
         if target.digest_whole_files:
-            digest = _find_head(self.pinned_location.as_posix(), in_parts=False).identity(whole_files=True)
+            digest = _find_head(self.pinned_location.as_posix(), partial_download=False).identity(whole_files=True)
         return Compatibility(
             vocab_size=self.vocab_size,
             token_map_hash=token_map_hash(np.arange(self.vocab_size)),
@@ -145,12 +147,12 @@ def follow(location: Path, target: TargetOutline, loading: LoadSettings) -> None
     raise ModelConfigError(ONE_RANK)
 
 
-def _find_head(where: str, *, in_parts: bool = True) -> StoredHead:
-    """Find the head that `mtp:MODEL` names. With `in_parts`, the model may stay partly downloaded."""
+def _find_head(where: str, *, partial_download: bool = True) -> StoredHead:
+    """Find the head that `mtp:MODEL` names. With `partial_download`, the model may stay partly downloaded."""
     name = where.removeprefix(PREFIX)
     model, _, revision = (name, "", "") if hub.on_disk(name) else name.partition("@")
     try:
-        outline = open_outline(model, revision=revision or None, in_parts=in_parts)
+        outline = open_outline(model, revision=revision or None, partial_download=partial_download)
     except ModelConfigError as error:
         raise ModelConfigError(f"the MTP head's model {error.rename_option('--target')}") from None
     return head_of(outline)

@@ -138,23 +138,23 @@ def names_bundled(where: str) -> bool:
     return where.startswith(tuple(f"{method}:" for method in METHODS))
 
 
-def open_bundling_model(where: str, *, in_parts: bool = True) -> tuple[str, TargetOutline]:
+def open_bundling_model(where: str, *, partial_download: bool = True) -> tuple[str, TargetOutline]:
     """Return the method and the opened model of a name `METHOD:MODEL`. Raises ModelConfigError.
 
-    With `in_parts`, the model may stay partly downloaded.
+    With `partial_download`, the model may stay partly downloaded.
     """
     method, _, name = where.partition(":")
     model, _, revision = (name, "", "") if hub.on_disk(name) else name.partition("@")
     try:
-        return method, open_outline(model, revision=revision or None, in_parts=in_parts)
+        return method, open_outline(model, revision=revision or None, partial_download=partial_download)
     except ModelConfigError as error:
         raise ModelConfigError(f"the drafter's model {error.rename_option('--target')}") from None
 
 
-def find(where: str, *, in_parts: bool = True) -> DrafterFile:
+def find(where: str, *, partial_download: bool = True) -> DrafterFile:
     """Find the GGUF for either form of a drafter's name. Raises ModelConfigError."""
     if names_bundled(where):
-        return find_bundled(*open_bundling_model(where, in_parts=in_parts))
+        return find_bundled(*open_bundling_model(where, partial_download=partial_download))
     if (standalone := find_standalone(where)) is None:
         raise ModelConfigError(f"the drafter {where} is no GGUF: convert it with llama.cpp's convert_hf_to_gguf.py")
     return standalone

@@ -221,7 +221,7 @@ class GraphSpec:
         self.download()
         digest_whole_files = target.digest_whole_files
         is_partial = digest_whole_files and self.found.model is not None
-        drafter_file = finding.find(self.location.as_posix(), in_parts=False) if is_partial else self.found
+        drafter_file = finding.find(self.location.as_posix(), partial_download=False) if is_partial else self.found
         return Compatibility(
             vocab_size=self.vocab_size,
             token_map_hash=token_map_hash(np.arange(self.vocab_size)),

@@ -87,7 +87,7 @@ def test_each_wrong_name_gets_its_own_cause(hub, home, monkeypatch, opened):
 
 
 @pytest.mark.parametrize("name", ["org/Tiny", "org/Tiny:Q8_0"])
-@pytest.mark.parametrize("opened", [open_target, open_outline, partial(open_outline, in_parts=True)])
+@pytest.mark.parametrize("opened", [open_target, open_outline, partial(open_outline, partial_download=True)])
 def test_a_broken_link_hides_its_namesake_on_the_hub(hub, home, monkeypatch, opened, name):
     monkeypatch.chdir(home)
     (home / "org").mkdir()

@@ -50,7 +50,7 @@ def test_a_gguf_without_a_suffix_is_one_for_every_role(home, by_name):
     blob = pulled(home / ".ollama" / "models")
     name = "tiny:1b" if by_name else str(shutil.copy(blob, home / "Tiny-1.5b"))
     assert open_target(name).name == ("tiny:1b" if by_name else "tiny-1.5b")
-    assert open_outline(name, in_parts=True).identity() == open_target(str(blob)).identity()
+    assert open_outline(name, partial_download=True).identity() == open_target(str(blob)).identity()
     assert (kind_of(name), generation_config("auto", name)) == (draft_model, {"temperature": 0.5})
     assert "engine" in model_doctor.examine(name).choices
 

@@ -114,7 +114,7 @@ def test_a_blob_that_repositories_share_stays_until_none_needs_it(hub, last_user
 
 
 def test_every_cache_is_listed_without_its_holes_and_can_be_removed(home):
-    open_outline("org/Tiny", in_parts=True)
+    open_outline("org/Tiny", partial_download=True)
     os.truncate(put(assets_folder("joined") / "task" / "target" / "model.gguf", "header"), 1 << 30)
     put(assets_folder("pieces") / "digests.json", "{}")
     put(tensor_cache.default_folder() / "00.tensor", "layer")

@@ -122,5 +122,5 @@ def test_of_a_model_on_the_hub_a_worker_downloads_only_what_it_reads(hub, tiny_p
     assert first == hello("some/model", tiny_pair.drafter) == hello(model, tiny_pair.drafter)
     assert hub.asked == []
     for read in (target_embedding, target_head):
-        ours, theirs = read(open_outline("some/model", in_parts=True)), read(open_outline(str(model)))
+        ours, theirs = read(open_outline("some/model", partial_download=True)), read(open_outline(str(model)))
         assert ours.data.tobytes() == theirs.data.tobytes()
