@@ -14,7 +14,7 @@ from starlette.types import Scope, Send
 from dspark.app.forwarding.answers import pass_on
 from dspark.app.forwarding.exchange import LOCAL_SHORTAGES, LOOPBACK, ForwardedExchange, open_exchange
 from dspark.app.multi_model.gateway_link import KEY_HEADER, SECRET_HEADER
-from dspark_spark.http.body_budget import body_share
+from dspark_spark.http.body_budget import body_budget_share
 from dspark_spark.http.middleware import REQUEST_ID_HEADER, access_record
 from dspark_spark.requests.errors import ApiError, unavailable
 
@@ -70,7 +70,7 @@ async def forward(address: ModelServerAddress, scope: Scope, send: Send, body: m
         async with _request(address, scope["path"], headers, body or _NO_BODY) as exchange:
             if body is not None:
                 body.release()
-                body_share(scope).release()
+                body_budget_share(scope).release()
             await exchange.wait_for_answer()
             await pass_on(exchange, send, scope["path"], _describe_lost_model())
     except OSError as failure:

@@ -4,8 +4,8 @@ The checks run in this order: content type, size, content encoding, JSON, unsupp
 types and ranges. The first failure is returned, and nothing is tokenised or generated before all have passed.
 
 At most `max_body_bytes` are parsed. Base64 files such as images may exceed that, as far as `MediaHandling` allows.
-Every byte counts against the memory limit for all bodies, of which `body_share` is this request's part. `preparation`
-runs CPU work on a thread, so that a large body does not block the event loop.
+Every byte counts against the memory limit for all bodies, of which `body_budget_share` is this request's part.
+`preparation` runs CPU work on a thread, so that a large body does not block the event loop.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -17,7 +17,7 @@ from pydantic import BaseModel, ValidationError
 from starlette.requests import Request
 
 from dspark import system
-from dspark_spark.http.body_budget import body_share
+from dspark_spark.http.body_budget import body_budget_share
 from dspark_spark.http.inline_files import parse_with_files
 from dspark_spark.http.refusals import Neutral, check_unsupported_fields
 from dspark_spark.http.unpacking import decompress, json_object, path_of, too_large
@@ -103,8 +103,8 @@ async def read_json(request: Request, max_bytes: int, media: MediaHandling) -> t
         fields, files = await preparation.run(parse_with_files, body, max_bytes)
         if media is MediaHandling.DROPPED:
             files.release()
-            body_share(request.scope).resize(max_bytes)
-        body_share(request.scope).files = files
+            body_budget_share(request.scope).resize(max_bytes)
+        body_budget_share(request.scope).files = files
     return body, fields
 
 
@@ -165,7 +165,7 @@ def _require_json(request: Request) -> None:
 async def read_body(request: Request, max_bytes: int) -> memoryview:
     """Return the body as it was sent. Raises ApiError 413 or 503."""
     content_length = request.headers.get("content-length", "")
-    budget_share = body_share(request.scope)
+    budget_share = body_budget_share(request.scope)
     if content_length.isdecimal():
         if int(content_length) > max_bytes:
             raise too_large(max_bytes)
@@ -179,7 +179,7 @@ async def read_body(request: Request, max_bytes: int) -> memoryview:
 
 
 async def _decompress(request: Request, compressed: memoryview, content_encoding: str, max_bytes: int) -> memoryview:
-    budget_share = body_share(request.scope)
+    budget_share = body_budget_share(request.scope)
     chunks = decompress(compressed, content_encoding)
     body = _BodyBuffer(max_bytes)
     while chunk := await preparation.run(next, chunks, b""):  # streams must not wait for zlib

@@ -61,7 +61,7 @@ class BodyShare:
         self.resize(0)
 
 
-def body_share(scope: Scope) -> BodyShare:
+def body_budget_share(scope: Scope) -> BodyShare:
     share: BodyShare = scope[_SHARE_KEY]
     return share
 

@@ -5,8 +5,9 @@ The image encoder does that work. An image is *new* if it is in the newest messa
 Invariants:
 
 - A bad image fails the request only if it is new. An older one is replaced by a note, since clients resend the history.
-- Once the newer images fill the context, older images are not read. A request that only counts tokens is the exception,
-  since its client wants to know how many to drop. `MAX_IMAGES` bounds that work.
+- Once images fill the context, no further image is read. The request then fails as too long, or if it allows
+  truncation, the unread images are replaced by notes.
+- A request that only counts tokens reads all images (up to `MAX_IMAGES`), so that its client learns how many to drop.
 """
 
 import asyncio
@@ -19,7 +20,7 @@ from dspark.images.interface import EncoderError, ImageEncoder, ImageError, NoIm
 from dspark_spark.chat.conversation import Conversation
 from dspark_spark.chat.image_parts import ImagePart
 from dspark_spark.http.body import MediaHandling
-from dspark_spark.http.body_budget import body_share
+from dspark_spark.http.body_budget import body_budget_share
 from dspark_spark.http.inline_files import InlineFiles
 from dspark_spark.http.middleware import cache_scope
 from dspark_spark.requests import preparation
@@ -66,21 +67,21 @@ class ImageIntake:
         `max_context` is None if the tokens are only counted. `truncated_side` is the side that will be cut off a prompt
         that is too long.
         """
-        files = body_share(request.scope).files
-        # A base64 file of a large body that is not an image of the conversation is reported as an ignored field.
+        files = body_budget_share(request.scope).files
+        # A large body's base64 files were set aside in parsing. Report those that no image uses as ignored fields.
         known_paths = [*(part.path for part in conversation.image_parts), *conversation.ignored_fields]
-        if files.paths and (unread_paths := await preparation.run(files.paths_outside, known_paths)):
+        if files.paths and (unread_paths := await preparation.run(files.unclaimed_paths, known_paths)):
             conversation = replace(conversation, ignored_fields=[*conversation.ignored_fields, *unread_paths])
         if not conversation.image_parts:
             return conversation
-        scope = cache_scope(request, cache_salt)
-        return await self._prepare_all(conversation, files, scope, max_context, truncated_side)
+        cache_namespace = cache_scope(request, cache_salt)
+        return await self._prepare_all(conversation, files, cache_namespace, max_context, truncated_side)
 
     async def _prepare_all(
         self,
         conversation: Conversation,
         files: InlineFiles,
-        scope: str,
+        cache_namespace: str,
         max_context: int | None,
         truncated_side: TruncationSide | None,
     ) -> Conversation:
@@ -96,7 +97,8 @@ class ImageIntake:
                 omitted_with_reasons.append((part, _BEYOND_CONTEXT))
                 continue
             try:
-                image = await asyncio.wrap_future(self._threads.submit(self._prepare_image, part, files, scope))
+                future = self._threads.submit(self._prepare_image, part, files, cache_namespace)
+                image = await asyncio.wrap_future(future)
             except ImageError as error:
                 if part.is_new:
                     raise bad_request(f"{part.path}: {error}", part.path, "invalid_image") from None
@@ -108,5 +110,5 @@ class ImageIntake:
                 image_tokens += len(image_token_ids(image))
         return await preparation.run_if_large(conversation.with_images, images, omitted_with_reasons[::direction])
 
-    def _prepare_image(self, part: ImagePart, files: InlineFiles, scope: str) -> PreparedImage:
-        return self._encoder.prepare(part.read_file(files.strings), scope)
+    def _prepare_image(self, part: ImagePart, files: InlineFiles, cache_namespace: str) -> PreparedImage:
+        return self._encoder.prepare(part.read_file(files.strings), cache_namespace)

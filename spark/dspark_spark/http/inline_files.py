@@ -47,7 +47,7 @@ class InlineFiles:
                 view.release()
         self.strings.clear()
 
-    def paths_outside(self, part_paths: Iterable[str]) -> list[str]:
+    def unclaimed_paths(self, part_paths: Iterable[str]) -> list[str]:
         """Return the paths of the files that belong to none of these parts."""
         parts = set(part_paths)
         return [path for path in self.paths if parts.isdisjoint(_enclosing_paths(path))]

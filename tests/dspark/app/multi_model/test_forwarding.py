@@ -9,7 +9,7 @@ from starlette.datastructures import Headers
 
 from dspark import system
 from dspark.app.multi_model import descriptors, forwarding
-from dspark_spark.http.body_budget import BodyBudget, body_share
+from dspark_spark.http.body_budget import BodyBudget, body_budget_share
 from dspark_spark.http.connection import ConnectionLimits
 from dspark_spark.http.cross_origin import may_come_from_other_site
 from dspark_spark.http.middleware import access_record
@@ -38,7 +38,7 @@ async def test_a_body_and_its_share_are_released_before_the_answer():
         writer.close()
 
     async def route(scope, receive, send):
-        body_share(scope).resize(BODY_BYTES)
+        body_budget_share(scope).resize(BODY_BYTES)
         body = memoryview(Memory(BODY_BYTES))
         memory = weakref.ref(body.obj)
 
