@@ -3,7 +3,7 @@
 The worker gets the inputs that vLLM's own drafter got in a recording, and their greedy drafts are compared. The inputs
 are the tokens, the *taps* (the target's hidden states), and each round's *anchor*, which is the last committed token.
 
-This needs no model files, since the handshake of `worker_check` has put the worker's models into the report's `facts`.
+This needs no model files: `worker_check` has put the sizes and identities from the handshake into the report's `facts`.
 """
 
 import secrets
@@ -25,12 +25,12 @@ from dspark_spark.drafting.reply_reader import ReplyReader
 from dspark_vllm.recording import RecordedRequest, RecordingHeader
 
 MIN_AGREEMENT = 0.8
-"""The share of drafts that must agree at each position.
+"""The share of drafts that must agree at each draft index (first draft of a round, second draft, ...).
 
-Two correct drafters that round differently have agreed on 93 % of fifth drafts, and more often at earlier positions.
+Two correct drafters that round differently have agreed on 93 % of fifth drafts, and more often at lower indices.
 """
 MIN_COMPARISONS = 20
-"""The number of comparisons from which a position's agreement is meaningful."""
+"""The number of comparisons from which the agreement at a draft index is meaningful."""
 TIMEOUT_S = 60
 Drafts = tuple[list[int], list[int]]
 """The draft tokens of one round: vLLM's, and the worker's."""
@@ -42,7 +42,7 @@ def replay(
     """Replay the recorded requests on a worker that has passed the check. Add the agreement or problem to `report`."""
     facts: Mapping[str, Any] = report.facts
     try:
-        _check_same_models(facts, header, requests)
+        _check_same_sizes(facts, header, requests)
         with closing(_open_link(report.address, facts, security)) as link:
             pairs = [
                 pair
@@ -53,9 +53,9 @@ def replay(
         report.problem = str(error)
         return
     counts = agreement(pairs)
-    for position, (agreed, compared) in enumerate(counts, 1):
-        report.facts[f"draft_{position}"] = AgreementCounts(agreed=agreed, compared=compared)
-    # The first position is judged even if it has few comparisons.
+    for draft_number, (agreed, compared) in enumerate(counts, 1):
+        report.facts[f"draft_{draft_number}"] = AgreementCounts(agreed=agreed, compared=compared)
+    # The first draft is judged even if it has few comparisons.
     meaningful_counts = [counts[0], *((agreed, total) for agreed, total in counts[1:] if total >= MIN_COMPARISONS)]
     if any(agreed < MIN_AGREEMENT * compared for agreed, compared in meaningful_counts):
         report.problem = (
@@ -77,21 +77,21 @@ class AgreementCounts(dict[str, int]):
 
 
 def agreement(pairs: Sequence[Drafts]) -> list[tuple[int, int]]:
-    """Return how many drafts agree and how many were compared, for each position.
+    """Return how many drafts agree and how many were compared, for each draft index.
 
     A draft token depends on the earlier drafts of its round, so it is compared only if they all agree.
     """
     counts: list[tuple[int, int]] = []
-    position = 0
-    while pairs := [pair for pair in pairs if min(map(len, pair)) > position]:
+    draft_index = 0
+    while pairs := [pair for pair in pairs if min(map(len, pair)) > draft_index]:
         compared = len(pairs)
-        pairs = [(vllm, worker) for vllm, worker in pairs if vllm[position] == worker[position]]
+        pairs = [(vllm, worker) for vllm, worker in pairs if vllm[draft_index] == worker[draft_index]]
         counts.append((len(pairs), compared))
-        position += 1
+        draft_index += 1
     return counts
 
 
-def _check_same_models(facts: Mapping[str, Any], header: RecordingHeader, requests: Sequence[RecordedRequest]) -> None:
+def _check_same_sizes(facts: Mapping[str, Any], header: RecordingHeader, requests: Sequence[RecordedRequest]) -> None:
     if (tuple(facts["tap_layers"]), facts["tap_width"]) != (wire_tap_layers(header.layers), header.width):
         raise CheckError(
             f"it reads layers {facts['tap_layers']} of width {facts['tap_width']}, and vLLM's drafter has read "
@@ -105,7 +105,7 @@ def _check_same_models(facts: Mapping[str, Any], header: RecordingHeader, reques
 
 
 def _open_link(address: str, facts: Mapping[str, Any], security: Security) -> DraftLink:
-    """Return a link to the worker, whose offer has the models that `facts` describe."""
+    """Return a link to the worker, whose handshake offers the sizes and model identities in `facts`."""
     compatibility = Compatibility(
         **{name: facts[name] for name in ("vocab_size", "draft_identity", "target_identity", "tap_width")},
         token_map_hash=bytes.fromhex(facts["token_map_hash"]),
@@ -130,14 +130,16 @@ def _replay_request(
     link: DraftLink, facts: Mapping[str, Any], session: int, recorded_request: RecordedRequest
 ) -> Iterator[Drafts]:
     """Yield both sides' drafts for each round, while the text continues as it did in vLLM. Raises CheckError."""
-    # The lease holds the worker's slot 0 for a greedy request. `lease.context_end` counts the tokens committed so far.
     taps = np.concatenate(recorded_request.taps)
-    lease = DraftLease(0, session, 0, Lane.GREEDY, 1, 0.0, taps, recorded_request.tokens)
+    tokens = recorded_request.tokens
+    lease = DraftLease(
+        slot=0, session=session, seed=0, lane=Lane.GREEDY, support=1, temperature=0.0, taps=taps, tokens=tokens
+    )
     reader = ReplyReader(link, facts["vocab_size"], audit_rate=0)
     link.lease(lease)
-    for position, anchor, vllm_drafts in recorded_request.rounds:
-        lease.digest = prefix_digest(recorded_request.tokens[lease.context_end : position], lease.digest)
-        lease.context_end = position
+    for anchor_position, anchor, vllm_drafts in recorded_request.rounds:
+        lease.digest = prefix_digest(tokens[lease.context_end : anchor_position], lease.digest)
+        lease.context_end = anchor_position  # the number of tokens before the anchor
         deadline_s = time.monotonic() + TIMEOUT_S
         link.feed(lease)
         while refusal := link.refusal(lease, ()):
@@ -146,13 +148,22 @@ def _replay_request(
             time.sleep(0.005)
             link.pump()
         depth = min(len(vllm_drafts), facts["max_depth"])
-        request = DraftRequest(lease, position, anchor, position, depth, accepted_count=None, commit_token=anchor)
-        proposal = reader.read({0: request}, link.collect(link.step([request])), rows=False).proposals.get(0)
+        request = DraftRequest(
+            lease,
+            round=anchor_position,
+            anchor_token=anchor,
+            anchor_position=anchor_position,
+            depth=depth,
+            accepted_count=None,
+            commit_token=anchor,
+        )
+        replies = link.collect(link.step([request]))
+        proposal = reader.read({lease.slot: request}, replies, rows=False).proposals.get(lease.slot)
         if proposal is None:
             reason = link.last_error or ", ".join(link.discards)
             raise CheckError(
-                f"it gave no drafts at position {position} ({reason}): read its log, and see that it has a free slot "
-                "and that its --max-context is longer"
+                f"it gave no drafts at position {anchor_position} ({reason}): read its log, and see that it has a "
+                "free slot and that its --max-context is longer"
             )
         yield vllm_drafts, proposal.tokens
         link.pump()
