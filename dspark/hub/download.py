@@ -32,20 +32,20 @@ Progress = Callable[[str, int], None]
 
 
 def fetch(listed: CommitListing, names: Sequence[str]) -> Path:
-    """Download the files in `names` that the snapshot lacks, and return it. See `hub_api.classify_error` for errors."""
+    """Download the missing files of `names`, and return the snapshot folder. `hub_api.classify_error` sorts errors."""
     from huggingface_hub import constants
 
     snapshot = listed.snapshot
     folder = folder_of(listed.repository)
     if files := listed.named([name for name in names if not (snapshot / name).is_file()]):
-        _delete_partial_files(folder)
+        _delete_abandoned_partial_files(folder)
         _check_disk_space(folder, _missing_bytes(folder, files))
         job = DownloadJob(constants.ENDPOINT, str(folder), listed.repository, listed.commit, files)
         is_small = all(file.size for file in files) and sum(file.size for file in files) <= IN_THREAD_MAX_BYTES
         download = _download_in_thread if is_small else _download_in_child
         with hub_cache.mark_downloading(listed.repository), _bar_for_files(files) as show:
             download(job, show)
-        _delete_partial_files(folder)
+        _delete_abandoned_partial_files(folder)
     return snapshot
 
 
@@ -73,18 +73,18 @@ def _names_blobs_by_digest(listed: CommitListing) -> bool:
     return True
 
 
-def _delete_partial_files(folder: Path) -> None:
+def _delete_abandoned_partial_files(folder: Path) -> None:
     """Delete the partial files that no download will resume.
 
-    huggingface_hub never resumes its own partial files. dspark's are obsolete once another program has fetched the
-    blob. A file's age is checked too, because locks have no effect on some file systems.
+    huggingface_hub never resumes its `DIGEST.ID.incomplete`. dspark's `DIGEST.dspark.incomplete` is obsolete once
+    another program has fetched the blob. The age is checked too, because locks have no effect on some file systems.
     """
-    for file in (folder / "blobs").glob("*.*.incomplete"):
+    for file in (folder / "blobs").glob("*.*.incomplete"):  # matches both kinds
         blob = file.with_name(file.name.rsplit(".", 2)[0])
         if file.name.endswith(PARTIAL_SUFFIX) and not blob.exists():
             continue
         with suppress(OSError), hub_cache.lock_blob(blob, timeout_s=0.01):
-            hub_cache.create_repository(folder)
+            hub_cache.create_repository(folder)  # huggingface_hub calls a repository without its subfolders corrupt
             if time.time() - file.stat().st_mtime > _ABANDONED_AFTER_S:
                 file.unlink()
 
