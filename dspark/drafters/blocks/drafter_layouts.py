@@ -1,26 +1,15 @@
 """Converts each trainer's format of a drafter's config.json to the native format, as `Qwen3DSparkModel` has it.
 
 DSpark and DFlash drafters read the target's hidden states (*taps*), and draft a *block* of tokens that starts at the
-last committed token (the *anchor*). Speculators, SpecForge, DeepSpec, TorchSpec and Z Lab's code train them.
+last committed token (the *anchor*). DSpark adds a *Markov head*, which biases each draft's logits by the token before.
+Speculators, SpecForge, DeepSpec, TorchSpec and Z Lab's code train them.
 
 To add a *layout* (format), write a converter and list it in `LAYOUTS` or `_ARCHITECTURES`. Tensor names never differ.
+A misread field causes no error, only a low acceptance rate, so each converter states its exact rules.
 
-A misread field causes no error, only a low acceptance rate. So these are the exact rules:
-
-- Native: a `sliding_attention` layer sees `sliding_window` positions before the anchor, and is causal unless
-  `is_causal` says otherwise. `DSparkDraftModel` is another name for this layout if `model_type` is `qwen3`.
-- Speculators: layer ids are one higher, and the tensor `d2t` maps draft ids to the target's. A missing
-  `sample_from_anchor` (whether the anchor's position makes a draft) is inferred from `speculative_tokens`.
-- SpecForge: the fields are inside `dflash_config`, and `use_swa` means what it does for DFlash.
-- DFlash: the fields of `dflash_config` override top-level fields. A window slides with each position, and `use_swa`
-  gives every layer a window. `input_embedding_scale`, `output_multiplier` and `final_logit_softcapping` are obeyed.
-  Without `input_embedding_scale`, an embedding that is taken from a Gemma target is scaled by sqrt(hidden_size).
-- Gemma 4: it has the sizes and the rotation of Gemma's full attention, and the Markov bias is added after the soft cap,
-  as in DeepSpec. Outside Gemma, `partial_rotary_factor` is ignored, as in DeepSpec.
-
-In every layout, `dflash_query_causal` is another name for `is_causal`, and the last layer's tap is not normed. That
-is how vLLM gives it, whereas the last of transformers' `hidden_states` is normed. `target_num_hidden_layers` replaces
-`num_target_layers` as the target's depth, since in TorchSpec the latter counts the taps.
+In the native layout, a `sliding_attention` layer sees `sliding_window` positions before the anchor, and is causal
+unless `is_causal` says otherwise. In every layout, the last layer's tap is not normed. That is how vLLM gives it,
+whereas the last of transformers' `hidden_states` is normed.
 """
 
 from collections.abc import Callable, Mapping
@@ -46,18 +35,18 @@ def native_fields(raw: Fields) -> Fields:
     Raises ModelConfigError for an unknown layout, and KeyError for a missing field.
     """
     raw = _with_query_causality(raw)
-    if raw.get("target_num_hidden_layers") is not None:
+    if raw.get("target_num_hidden_layers") is not None:  # in TorchSpec, `num_target_layers` counts the taps
         raw = {**raw, "num_target_layers": raw["target_num_hidden_layers"]}
-    for marker, translate in LAYOUTS.items():
-        if marker in raw:
-            return translate(raw)
+    for layout_key, convert in LAYOUTS.items():
+        if layout_key in raw:
+            return convert(raw)
     return _ARCHITECTURES[_check_architecture(raw, tuple(_ARCHITECTURES))](raw)
 
 
 def is_drafter(raw: Fields) -> bool:
     """Return whether a config describes only a drafter. DeepSeek-V4's describes a target with its drafter."""
-    has_marker = any(marker in raw for marker, convert in LAYOUTS.items() if convert is not _refuse_deepseek_v4)
-    return has_marker or str(_architecture(raw)) in _ARCHITECTURES
+    has_layout_key = any(key in raw for key, convert in LAYOUTS.items() if convert is not _refuse_deepseek_v4)
+    return has_layout_key or str(_architecture(raw)) in _ARCHITECTURES
 
 
 def is_dflash(raw: Fields) -> bool:
@@ -88,6 +77,7 @@ def _with_query_causality(raw: Fields) -> Fields:
 
 
 def _convert_speculators(raw: Fields) -> Fields:
+    """Convert Speculators' layout. Its checkpoints map draft token ids to the target's with the tensor `d2t`."""
     if (model_type := raw["speculators_model_type"]) not in ("dspark", "dflash", "dflash2"):
         raise ModelConfigError(f"speculators_model_type {model_type!r} is not supported: use dspark, dflash or dflash2")
     if model_type != "dspark":
@@ -104,7 +94,7 @@ def _convert_speculators(raw: Fields) -> Fields:
 
 
 def _drafts_from_anchor(raw: Fields) -> bool:
-    """Infer whether a block's first position, which holds the last committed token, produces a draft.
+    """Infer `sample_from_anchor`: whether a block's first position, which holds the anchor, produces a draft.
 
     Speculators and vLLM have opposite defaults, so this compares the stated number of drafts with the block size.
     """
@@ -120,6 +110,7 @@ def _drafts_from_anchor(raw: Fields) -> bool:
 
 
 def _convert_specforge(raw: Fields) -> Fields:
+    """Convert SpecForge's layout, whose fields are inside `dflash_config`. A plain DFlash config has that key too."""
     if is_dflash(raw) and _architecture(raw) in (DFLASH, DFLASH2):
         return _convert_dflash(raw)
     _check_architecture(raw, _SPECFORGE_ARCHITECTURES)
@@ -143,7 +134,11 @@ def _convert_generic(raw: Fields) -> Fields:
 
 
 def _convert_dflash(raw: Fields) -> Fields:
-    """Convert Z Lab's layout. `dflash_config` overrides the top-level fields, which are mostly the target's."""
+    """Convert Z Lab's layout. `dflash_config` overrides the top-level fields, which are mostly the target's.
+
+    A window slides with each position. `input_embedding_scale`, `output_multiplier` and `final_logit_softcapping` are
+    obeyed. Without `input_embedding_scale`, an embedding taken from a Gemma target is scaled by sqrt(hidden_size).
+    """
     dflash_config = raw.get("dflash_config") or {}
     fields = {**_DEFAULTS, **_NO_HEADS, "block_size": 16, **raw, **dflash_config, "window_slides": True}
     projectors = (None, "dflash2") if _architecture(raw) == DFLASH2 else (None,)
@@ -160,7 +155,7 @@ def _convert_dflash(raw: Fields) -> Fields:
 
 
 def _with_nested_windows(fields: Fields, nested: Fields) -> Fields:
-    """Convert `use_swa` and `swa_window_size` of the `dflash_config` in `nested`."""
+    """Convert `swa_window_size` and `use_swa`, which gives every layer a window. `nested` is the `dflash_config`."""
     converted = {**fields, "sliding_window": nested.get("swa_window_size", fields.get("sliding_window"))}
     if nested.get("use_swa") and "sliding_attention" not in (fields.get("layer_types") or ()):
         converted["layer_types"] = ["sliding_attention"] * integer(fields, "num_hidden_layers")
@@ -176,7 +171,10 @@ def _default_tap_layers(target_layers: int, taps: int) -> list[int]:
 
 
 def _convert_gemma4(raw: Fields) -> Fields:
-    """Convert DeepSpec's Gemma 4 layout. All layers have full attention, whose sizes are in separate fields."""
+    """Convert DeepSpec's Gemma 4 layout. All layers have full attention, whose sizes are in separate fields.
+
+    As in DeepSpec, the Markov head's bias is added after the soft cap, and only Gemma obeys `partial_rotary_factor`.
+    """
     if set(raw.get("layer_types") or ()) - {"full_attention"}:
         raise ModelConfigError(f"layer_types must all be full_attention in a {GEMMA4}")
     if "global_head_dim" in raw:
