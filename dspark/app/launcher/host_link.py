@@ -146,7 +146,7 @@ class HostLink:
         await self.call("write_key", path=self.expanded(f"{GENERATED}/{file_name}"), text=text)
         self.sent_keys[file_name] = text
 
-    async def hold(self, address: str, port: int, shared: bool) -> int:
+    async def reserve_port(self, address: str, port: int, shared: bool) -> int:
         """Have the agent reserve a port, or any free port for 0, and return it. A later agent reserves it again."""
         port = int(await self.call("hold", address=address, port=port, shared=shared))
         self._held_ports[port] = {"address": address, "port": port, "shared": shared}

@@ -355,7 +355,7 @@ class Preflight:
         given_address = service.option("--host") if key in ("port", "metrics_port") else None
         address = given_address or self.layout.sites[host].address
         with self._checking(host, "ports", f"{replica.name}: {{}}"):
-            port = await self._links[host].hold(address, replica.ports[key], shared=service.transport != "ucx")
+            port = await self._links[host].reserve_port(address, replica.ports[key], shared=service.transport != "ucx")
             self.layout.ports.setdefault(replica.name, {})[key] = port
             self._add_row(host, "ports", str(port))
 

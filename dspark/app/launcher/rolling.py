@@ -326,7 +326,7 @@ class SupervisedRollout:
         runners = self._shared.runners
         predecessor = match.runner
         name = predecessor.name
-        layout = await successors.lay_out(self._shared, self._layout, match.replica, predecessor)
+        layout = await successors.reserve_spare_ports(self._shared, self._layout, match.replica, predecessor)
         _rename_as_old(predecessor, {runner.name for runner in runners})
         successor = add_runner(match.replica, layout, self._shared)
         # The next plan matches a service's replicas in this order.

@@ -7,8 +7,11 @@ If the successor starts first, the endpoint keeps its capacity, and even a singl
 That needs a router, free ports, and RAM for a second copy of the replica on each of its hosts. It is impossible on a
 GPU, because the predecessor has claimed all VRAM.
 
-A replica keeps its port across restarts. So a successor starts on a spare port, and also listens on its predecessor's
-port once that is closed. The routers go on using the spare port, and any later restart has only the inherited port.
+A replica must keep its original port, so the ports change in three steps:
+
+1. While the predecessor runs, the successor listens on a spare port, to which the routers send its requests.
+2. Once the predecessor has ended, the successor listens on the original port too. The routers still use the spare port.
+3. After any later restart, the replica listens only on the original port.
 """
 
 from collections.abc import Sequence
@@ -62,7 +65,7 @@ async def measure_room(
             ram = await preflight.questions.measure_ram(replica, host, _list_processes(shared.runners, host))
         except UserError as error:
             return SuccessorRoom(f"the RAM of {host} cannot be measured ({error})")
-        if not weight_bytes:
+        if not weight_bytes:  # 0 means an unknown size, as when llama.cpp may offload layers to a GPU
             return SuccessorRoom(f"its weights may be on a GPU of {host}")
         predecessor_bytes[host] = ram["resident_bytes"].get(predecessor.name, 0)
         needed_bytes = RAM_FACTOR * max(weight_bytes, predecessor_bytes[host]) + RAM_MARGIN_BYTES
@@ -72,20 +75,20 @@ async def measure_room(
     return SuccessorRoom(predecessor_ram_bytes=predecessor_bytes[replica.ranks[0]])
 
 
-async def lay_out(
+async def reserve_spare_ports(
     shared: ClusterContext, layout: ClusterLayout, replica: ReplicaSpec, predecessor: ReplicaRunner
 ) -> ClusterLayout:
-    """Return a layout in which `replica` has spare ports and another workers file than its predecessor.
+    """Reserve spare ports for `replica` on its host, and return a layout with them. Raises UserError.
 
-    Raises UserError if its host cannot reserve the ports.
+    The layout also gives it a separate copy of the file that lists its draft workers, since the predecessor reads one.
     """
     host = replica.ranks[0]
-    link = shared.links[host]
+    agent = shared.links[host]  # the launcher's process on that host
     ports = {}
     for key in replica.ports:
         given_address = replica.service.option("--host") if key == "port" else None
-        ports[key] = await link.hold(given_address or layout.sites[host].address, port=0, shared=True)
-    await link.call("hand_over")  # the agent stops listening on the reserved ports
+        ports[key] = await agent.reserve_port(given_address or layout.sites[host].address, port=0, shared=True)
+    await agent.call("hand_over")  # it stops listening on the reserved ports, so that the successor can
     return replace(
         layout,
         ports=layout.ports | {replica.name: ports},
