@@ -69,9 +69,9 @@ class ComputeMessage(msgspec.Struct, tag=True, frozen=True):
 
 
 class Release(ComputeMessage, frozen=True):
-    """The first message of both ends: their version of dspark."""
+    """The first message of both ends, with which they check that they run the same version of dspark."""
 
-    name: str
+    name: str  # the sender's version, as "VERSION (arithmetic VERSIONS)"
 
 
 class Invite(ComputeMessage, frozen=True):
@@ -87,9 +87,8 @@ class Offer(ComputeMessage, frozen=True):
     certificate: str
     free_bytes: Count
     """The memory that the guest offers."""
-    weights_per_s: Rate  # the weights that a decode pass gets through per second
-    products_per_s: Rate  # the multiplications of a weight with a token per second
-    """The guest's decode and prefill speeds, as in `probes.MachineSpeed`."""
+    weights_per_s: Rate  # decode speed, which is bound by memory bandwidth: model parameters read per second
+    products_per_s: Rate  # prefill speed, which is bound by compute: multiply-adds (parameters x tokens) per second
     cache_bytes: Count = _UNLIMITED_BYTES
     """The limit of the guest's download cache on disk (--cache-gib), in bytes."""
     free_disk_bytes: Count = _UNLIMITED_BYTES
@@ -106,11 +105,12 @@ class Offer(ComputeMessage, frozen=True):
 
 
 class GroupSettings(msgspec.Struct, tag=True, frozen=True, kw_only=True):
-    """The settings that all machines of a group must share. `hosts` has their names, indexed by rank."""
+    """The settings that all machines of a group must share."""
 
     epoch: Annotated[str, Meta(pattern=r"^[0-9a-f]{16}\Z")]
     """The id of this group, which tells it apart from earlier groups of the same machines."""
     hosts: Annotated[tuple[Name, ...], Meta(min_length=2, max_length=MAX_GUESTS + 1)]
+    """The hostnames of all machines, indexed by rank: first the server, then its guests."""
     dtype: Literal["packed", "packed16", "fp32"]
     quantization: QuantizationName
     kv_cache_dtype: KvCacheDtypeName
@@ -127,7 +127,7 @@ class RankSettings(GroupSettings, frozen=True, kw_only=True):
 
     def __post_init__(self) -> None:
         if len(self.hosts) != 2:
-            raise ValueError("paired ranks are two")
+            raise ValueError("tensor parallelism between paired machines needs exactly two machines")
 
     def create_group(self, rank: int, work: socket.socket, heartbeats: socket.socket) -> RankGroup:
         """Return the `RankGroup` for the process of `rank`. The group then owns both connections."""
@@ -153,7 +153,7 @@ class StageSettings(GroupSettings, frozen=True, kw_only=True):
 
     def __post_init__(self) -> None:
         if self.rank >= len(self.hosts) or not self.layers:
-            raise ValueError("the pipeline stage has no name or no layers")
+            raise ValueError("the pipeline stage has no layers, or its rank is beyond the list of machines")
 
     @property
     def layers(self) -> range:
