@@ -102,11 +102,11 @@ def disturb_a_stream(cluster, number, fault, outcomes):
 
 def disturb(cluster, number, fault):
     """Take a busy replica away, bring it back once it has no request any more, and return the time of the fault."""
-    wait_until(lambda: cluster.read_seats()[number]["open_requests"], PATIENCE_S)
+    wait_until(lambda: cluster.read_backends()[number]["open_requests"], PATIENCE_S)
     fault_at = time.monotonic()
     if fault == "cut off":
         cluster.hosts.set_plugged(False)
-        wait_until(lambda: not cluster.read_seats()[number]["open_requests"], PATIENCE_S)
+        wait_until(lambda: not cluster.read_backends()[number]["open_requests"], PATIENCE_S)
         cluster.hosts.set_plugged(True)
         return fault_at
     if fault == "frozen":

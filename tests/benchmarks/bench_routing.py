@@ -145,7 +145,7 @@ class Stream:
 
 async def time_waits(port, folder, replica_ports):
     """Return, for three events, the time from a slot's becoming free until a waiting request's first token."""
-    seats = [(seat, f"dspark://127.0.0.1:{one}") for seat, one in enumerate(replica_ports)]
+    backends = [(backend_id, f"dspark://127.0.0.1:{one}") for backend_id, one in enumerate(replica_ports)]
     slots = EQUAL[0].slots
     streams = []
 
@@ -184,10 +184,10 @@ async def time_waits(port, folder, replica_ports):
     await asyncio.sleep(SETTLE_S)
     waits_s["one request's choices fill the other replica"] = await time_start([send() for _ in range(slots)])
 
-    control.set_replicas(str(folder), seats[:1])
+    control.set_replicas(str(folder), backends[:1])
     await fill(slots)
     waiting = await send_and_settle()
-    waits_s["a replica joins"] = await time_start([waiting], lambda: control.set_replicas(str(folder), seats))
+    waits_s["a replica joins"] = await time_start([waiting], lambda: control.set_replicas(str(folder), backends))
     return waits_s
 
 

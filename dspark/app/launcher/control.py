@@ -305,7 +305,7 @@ def _describe_changes(status: dict[str, Any]) -> list[str]:
 
 
 def _load_table(replicas: dict[str, dict[str, Any]]) -> str:
-    """Return the table of the replicas' loads. A *seat* is the id of a replica as a backend of the routers."""
+    """Return the table of the replicas' loads. In the JSON, `seats` lists backends and `seat` is a backend id."""
     backends: dict[int, dict[str, Any]] = {}
     for backend in (backend for router in replicas.values() for backend in router.get("seats", ())):
         total = backends.setdefault(backend["seat"], {"is_up": True, "open_requests": 0})

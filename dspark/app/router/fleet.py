@@ -36,12 +36,12 @@ class RouterTiming:
     """The time without a report after which a replica counts as frozen. Its unanswered requests are resent."""
     max_silence_s: float = 14.0
     """The time without any data from its replica after which a stream looks for another replica."""
-    no_replica_s: float = 1.0
+    no_replica_timeout_s: float = 1.0
     """How long a new request waits if no replica is up. A replica that lost a connection is down until it reports."""
     move_timeout_s: float = 20.0
     """How long a stream that must move waits if no replica is up, or all are busy."""
     retry_interval_s: float = 0.1
-    check_after_s: float = 1.0
+    validate_queued_after_s: float = 1.0
     """The time in the queue after which a replica validates a request, and a streaming client gets its headers."""
     keepalive_s: float = 15.0
     """The interval between the SSE comments that a client gets while its stream has no replica."""
@@ -110,7 +110,7 @@ class ReplicaFleet:
         return {replica.backend_id: self._links[replica.url] for replica in up_replicas}
 
     def describe(self) -> RouterStatus:
-        """Return the state and the open requests of each backend, and the queue's length. A `seat` is a backend id."""
+        """Return the state and open requests of each backend, and the queue's length. The JSON calls backends `seats`."""
         backends: dict[int, BackendStatus] = {}
         for replica in self.scheduler.replicas.values():  # a draining replica and its replacement may share an id
             empty_status = BackendStatus(seat=replica.backend_id, is_up=False, open_requests=0)
@@ -138,7 +138,7 @@ class ReplicaFleet:
     def _wake(self, ticket: RoutingTicket) -> None:
         assert ticket.replica is not None
         self._placements.pop(ticket).set_result(self._links[ticket.replica.url])
-        if ticket.slots:
+        if ticket.slots > 0:  # a request that generates nothing takes no slot, and never waits for one
             self.metrics.queue_time.observe(self.scheduler.clock() - ticket.submitted_s)
 
     async def _poll_reports(self, replica: ReplicaState) -> None:
@@ -155,12 +155,13 @@ class ReplicaFleet:
                 report = replica.report if is_router_fault else None
                 problem = str(error) or f"it has not answered for {self.timing.report_timeout_s:g} s"
                 link.close_idle()  # the replica's machine may have restarted, which breaks the idle connections
-                is_frozen = isinstance(error.__cause__ if isinstance(error, UnreachableError) else error, TimeoutError)
+                cause = error.__cause__ if isinstance(error, UnreachableError) else error
+                is_frozen = isinstance(cause, TimeoutError)
                 if is_frozen and self.scheduler.has_candidate(RoutingTicket(excluded_urls=frozenset({replica.url}))):
                     link.abort_unanswered()  # so that the unanswered requests are resent to another replica
             self.scheduler.record_report(replica, report)
             if replica.is_outvoted:  # its weights differ from those of the majority of the replicas
-                problem = "its model's files differ from the other replicas': give all the same, and restart it"
+                problem = "its model's files differ from the other replicas': give it the same files, and restart it"
             if problem != logged_problem:
                 state = f"gets no requests: {problem}" if problem else "gets requests again"
                 logger.info("replica %d at %s %s", replica.backend_id, replica.url, state)

@@ -2,7 +2,7 @@
 
 It runs as `python -m dspark.app.router.program`. The first SIGTERM drains it, and the second ends it.
 With `--take-over`, it replaces a running router without closing the port, as `control.py` describes.
-`SEAT` in the options is a replica's backend id. To *move* a stream is to continue it on another replica.
+To *move* a stream is to continue it on another replica.
 """
 
 import argparse
@@ -43,7 +43,7 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("--folder", required=True, help="a private folder for the control socket")
     parser.add_argument("--host", required=True)
     parser.add_argument("--port", type=int, required=True)
-    parser.add_argument("--replica", action="append", default=[], metavar="SEAT=URL")
+    parser.add_argument("--replica", action="append", default=[], metavar="BACKEND_ID=URL")
     parser.add_argument("--service", action="append", default=[], metavar="SCHEME://SERVICE.NAMESPACE:PORT")
     parser.add_argument("--take-over", action="store_true", help="get the sockets of the router in the same folder")
     parser.add_argument("--no-move-streams", dest="moves_streams", action="store_false")

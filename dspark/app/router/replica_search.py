@@ -160,7 +160,7 @@ class ReplicaSearch:
                 candidate_seen_s = scheduler.clock()
             elif scheduler.clock() - candidate_seen_s >= self._patience_s:
                 return False
-            await asyncio.wait([attempt.placement], timeout=self._timing.no_replica_s / 2)
+            await asyncio.wait([attempt.placement], timeout=self._timing.no_replica_timeout_s / 2)
         self.is_queued = False
         return True
 
@@ -168,10 +168,10 @@ class ReplicaSearch:
     def _patience_s(self) -> float:
         """How long the request waits while no replica is up."""
         if self._fleet.scheduler.is_stopping:
-            return self._timing.no_replica_s
+            return self._timing.no_replica_timeout_s
         if self._is_move:
             return self._timing.move_timeout_s
-        return MAX_WAIT_S if self.is_queued else self._timing.no_replica_s
+        return MAX_WAIT_S if self.is_queued else self._timing.no_replica_timeout_s
 
     def _judge_answer(self, attempt: ReplicaAttempt) -> ReplicaAttempt | LossReason | None:
         """Return the result of the search, or None to try again."""

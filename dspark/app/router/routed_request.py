@@ -88,9 +88,9 @@ class RoutedRequest(Response):
 
     async def _check_while_queued(self, search: ReplicaSearch) -> Response:
         """Have a replica validate a request that waits. Return its refusal, or never return if it is valid."""
-        await asyncio.sleep(self._fleet.timing.check_after_s)
+        await asyncio.sleep(self._fleet.timing.validate_queued_after_s)
         while not search.is_queued:
-            await asyncio.sleep(self._fleet.timing.check_after_s)
+            await asyncio.sleep(self._fleet.timing.validate_queued_after_s)
         headers: dict[str, str] = {}
         with suppress(OSError), closing(ReplicaAttempt(self._fleet, RoutingTicket())) as check_attempt:
             if check_attempt.placement.done() and check_attempt.placement.result().is_dspark:

@@ -85,7 +85,7 @@ class DraftPool:
         self._quarantine: set[int] = set()
         self._workers: list[PoolWorker] = []  # the members, and removed workers that still finish their rounds
         self._assignments: dict[int, WorkerAssignment] = {}
-        """Each lease's assignment to a worker (its *seat*), by the engine's slot."""
+        """Each lease's assignment to a worker, by the engine's slot."""
         self._last_link_by_slot: dict[int, DraftLink] = {}
         self._placement_numbers = itertools.count(1)
         self._last_placement_by_drafter: dict[str, int] = {}

@@ -81,8 +81,8 @@ class Host:
         self.stalled_call = None
         self.has_stalled = False
         self.roles = []
-        self.seats = {}
-        self.seat_history = []
+        self.backends = {}
+        self.backend_history = []
         self.drained = set_event()
         self.loaded = set_event()
         self.router_drained = set_event()
@@ -203,10 +203,10 @@ class Host:
         return probes.fingerprint_keys(key_file and str(self.folder / key_file), salt)
 
     async def _route(self, folder, replicas):
-        self.seats = dict(replicas)
-        self.seat_history.append(self.seats)
-        seats = [{"seat": seat, "is_up": True, "open_requests": 0} for seat in self.seats]
-        return {"seats": seats, "waiting_requests": 0}
+        self.backends = dict(replicas)
+        self.backend_history.append(self.backends)
+        backends = [{"seat": backend_id, "is_up": True, "open_requests": 0} for backend_id in self.backends]
+        return {"seats": backends, "waiting_requests": 0}
 
 
 class Simulation:
@@ -273,5 +273,5 @@ class Simulation:
     @property
     def routed(self):
         """The hosts of the replicas to which the router sends requests."""
-        urls = self.a.seats.values()
+        urls = self.a.backends.values()
         return sorted(name for name, host in self.hosts.items() for url in urls if f"//{host.address}:" in url)

@@ -210,7 +210,7 @@ async def test_a_successor_serves_before_the_only_replica_stops(cluster, machine
     applying = cluster.apply(groups=ONE_GROUP, slots=5)
     await cluster.until(lambda: old.stop_graces_s)
     new = a.verifiers[1]
-    assert list(cluster.a.seats.values()) == [f"dspark://127.0.0.1:{new.port}"]
+    assert list(cluster.a.backends.values()) == [f"dspark://127.0.0.1:{new.port}"]
     assert new.values("--workers-file") != old.values("--workers-file")
     assert ReplicaKvAdvice.read(new.env).predecessor_ram_bytes == 2 * GIB
     await asyncio.sleep(1.01)  # the drain outlasts stop_s
@@ -237,15 +237,17 @@ async def test_successors_keep_their_names(cluster, machines):
 async def test_a_successor_ends_in_its_predecessors_seat_and_is_never_without_one(cluster, machines):
     machines[0].free_bytes = 4 * GIB
     await cluster.launch(groups={"main": {"ranks": ["a"], "replicas": 2}})
-    cluster.a.seat_history.clear()
+    cluster.a.backend_history.clear()
     assert await cluster.begin("restart", "main") == ""
     replicas = cluster.folder.record()["replicas"]
     assert len(machines[0].verifiers) == 4
     assert "stops before its successor starts" not in cluster.log
     assert [replicas[f"main-{number}"]["seat"] for number in (0, 1)] == [0, 1]
     successors = machines[0].verifiers[2:]
-    assert cluster.a.seats == {seat: f"dspark://127.0.0.1:{role.port}" for seat, role in enumerate(successors)}
-    assert min(len(set(seats.values())) for seats in cluster.a.seat_history) == 2
+    assert cluster.a.backends == {
+        backend_id: f"dspark://127.0.0.1:{role.port}" for backend_id, role in enumerate(successors)
+    }
+    assert min(len(set(backends.values())) for backends in cluster.a.backend_history) == 2
 
 
 @pytest.mark.parametrize("port", [{}, {"port": 0}], ids=["no port", "port 0"])
@@ -265,7 +267,7 @@ async def test_a_replica_keeps_its_port_through_successors_and_crashes(cluster, 
     assert await cluster.begin("plan") == ""
     assert "plan: nothing to change" in cluster.log
     cluster.a.group.end()
-    await cluster.until(lambda: cluster.a.seats == {0: as_dspark_url(address)})
+    await cluster.until(lambda: cluster.a.backends == {0: as_dspark_url(address)})
     assert (len(a.verifiers), a.verifiers[-1].port) == (4, first_port)
 
 

@@ -126,7 +126,7 @@ async def test_every_router_follows_the_replicas_and_routers_come_and_go(cluster
     groups = {"one": {"ranks": ["a"]}, "three": {"ranks": ["c"]}}
     assert await cluster.apply(router={"nodes": ["a", "b"]}, groups=groups) == ""
     assert cluster.routed == ["a", "c"]
-    assert cluster.b.seats == cluster.a.seats
+    assert cluster.b.backends == cluster.a.backends
     assert cluster.c.group.env["FORWARDED_ALLOW_IPS"] == "10.0.0.1,10.0.0.2"
     assert await cluster.apply(router={"node": "b"}, groups=groups) == ""
     assert [router.is_alive for router in (*cluster.a.routers, *cluster.b.routers)] == [False, True]

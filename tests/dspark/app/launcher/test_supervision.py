@@ -226,7 +226,7 @@ async def test_a_router_takes_the_port_of_a_replica_and_gives_it_back(cluster):
     assert await cluster.apply(groups=groups) == ""
     assert "fail while that port goes from main-0 to router" in cluster.log
     assert "spark" not in cluster.a.role_at(8000).words
-    assert len(cluster.a.seats) == 2
+    assert len(cluster.a.backends) == 2
     assert await cluster.apply(groups=groups, router=None) == ""
     assert "spark" in cluster.a.role_at(8000).words
     assert second.is_alive

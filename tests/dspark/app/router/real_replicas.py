@@ -52,12 +52,12 @@ class RealReplicas:
         wait_until(lambda: self._is_healthy(f"http://127.0.0.1:{port}"), PATIENCE_S)
         return f"http://127.0.0.1:{port}", router
 
-    def read_seats(self, name="router"):
+    def read_backends(self, name="router"):
         return control.set_replicas(str(self.folder / name), enumerate(self.routed_urls))["seats"]
 
     def await_both(self):
         wait_until(
-            lambda: all(map(self._is_healthy, self.urls)) and all(seat["is_up"] for seat in self.read_seats()),
+            lambda: all(map(self._is_healthy, self.urls)) and all(backend["is_up"] for backend in self.read_backends()),
             PATIENCE_S,
         )
 

@@ -78,9 +78,11 @@ class Operator(User):
                 launcher.terminate()
             launcher.wait()
 
-    def read_counter(self, name, seats=(0, 1)):
+    def read_counter(self, name, backends=(0, 1)):
         """Return a counter of each replica, summed over its labels."""
-        pages = [self.client.get(f"{URL}/metrics?replica={seat}").raise_for_status().text for seat in seats]
+        pages = [
+            self.client.get(f"{URL}/metrics?replica={backend_id}").raise_for_status().text for backend_id in backends
+        ]
         return [sum(map(float, re.findall(rf"^dspark:{name}_total\S* (\S+)", page, re.M))) for page in pages]
 
 
@@ -242,7 +244,7 @@ def chaos(operator, options, rng):
                 assert operator.apply(replicas=replicas, workers=workers, slots=12) == 0
             during_changes = list(outcomes)
             wait_until(lambda: len(outcomes) >= MIN_REQUESTS, 1800)
-        (accepted_drafts,) = operator.read_counter("spec_decode_num_accepted_tokens", seats=[0])
+        (accepted_drafts,) = operator.read_counter("spec_decode_num_accepted_tokens", backends=[0])
 
     lost_in_rollback = [outcome for outcome in around_rollback if not outcome.is_complete]
     report("failed requests in a rollout that is taken back", f"{len(lost_in_rollback)} of {len(around_rollback)}")

@@ -113,7 +113,12 @@ class Rig:
         self.open_count = 0
         port, _ = stack.enter_context(serve_in_thread(self.route, router_secret=SECRET))
         self.direct = stack.enter_context(httpx.Client(base_url=f"http://127.0.0.1:{port}", timeout=60))
-        timeouts = {"max_silence_s": 5, "move_timeout_s": 2, "retry_interval_s": 0.01, "no_replica_s": 5} | timeouts
+        timeouts = {
+            "max_silence_s": 5,
+            "move_timeout_s": 2,
+            "retry_interval_s": 0.01,
+            "no_replica_timeout_s": 5,
+        } | timeouts
         self.timing = RouterTiming(report_interval_s=0.01, **timeouts)
         urls = [f"dspark://127.0.0.1:{port}/{number}" for number in range(REPLICA_COUNT)]
         router = router_in_thread(urls, EndpointSettings(), timing=self.timing, moves_streams=moves_streams)

@@ -49,7 +49,7 @@ def test_every_kind_of_request_waits_in_one_queue_and_an_invalid_one_does_not(cl
     cluster.released.set()
     assert all(connection.getresponse().status == 200 for connection in waiting)
     assert all(answer.read().endswith(b"[DONE]\n\n") for answer in (stream, *held))
-    wait_until(lambda: not any(seat["open_requests"] for seat in cluster.status["seats"]))
+    wait_until(lambda: not any(backend["open_requests"] for backend in cluster.status["seats"]))
 
 
 def test_a_conversation_stays_until_its_replica_is_withdrawn_which_finishes_its_streams(cluster):
@@ -73,7 +73,7 @@ def test_a_request_without_an_answer_is_sent_again_but_ends_only_two_replicas(cl
     first, second = cluster.replicas
     for fault in (die, unavailable("busy", "server_busy", 1).response()):
         first.fault = fault
-        wait_until(lambda: all(seat["is_up"] for seat in cluster.status["seats"]))
+        wait_until(lambda: all(backend["is_up"] for backend in cluster.status["seats"]))
         assert cluster.ask() == 1
     assert (len(first.posts), len(second.posts)) == (2, 2)
     first.fault = second.fault = die
