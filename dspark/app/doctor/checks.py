@@ -54,10 +54,10 @@ class DoctorOutcome:
 def list_torch_checks(device: str) -> list[DoctorCheck]:
     """Return the comparisons of a CUDA device with the CPU. They use tiny random models, and download nothing."""
     functions = {
-        "rows and draws": "rows",
-        "attention": "attention",
-        "experts": "experts",
-        "recurrent layers": "recurrent_layers",
+        "rows and draws": "check_draft_distributions",
+        "attention": "check_attention",
+        "experts": "check_experts",
+        "recurrent layers": "check_recurrent_layers",
         "greedy text": "check_greedy_text",
         "rounds of a DSpark drafter": "check_dspark_drafter",
         "rounds of a draft model": "check_draft_model",

@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 import torch
@@ -45,8 +46,11 @@ VOCAB_SIZE = 151_936
 GENERATED_TOKENS = 24
 DEPTH = 5
 """The number of draft tokens in a round."""
-ATTENTION_SHAPES = ((8, 2, 128, 0, False), (8, 1, 64, 300, True), (2, 1, 512, 0, False))
-"""Attention shapes as in Qwen3, gpt-oss and Gemma 4: heads, KV heads, head size, window, and whether it has sinks."""
+ATTENTION_SHAPES: tuple[dict[str, Any], ...] = (
+    {"heads": 8, "kv_heads": 2, "head_size": 128, "window": 0, "has_sinks": False},  # as in Qwen3
+    {"heads": 8, "kv_heads": 1, "head_size": 64, "window": 300, "has_sinks": True},  # as in gpt-oss
+    {"heads": 2, "kv_heads": 1, "head_size": 512, "window": 0, "has_sinks": False},  # as in Gemma 4
+)
 ATTENTION_BATCHES = (
     (Segment(2, 1100, [0]), Segment(0, 0, [0])),
     (Segment(1, 20, [0] * 40), Segment(2, 900, [0] * (DEPTH + 1)), Segment(0, 310, [0] * 2)),
@@ -57,25 +61,25 @@ ATTENTION_BATCHES = (
 def check_greedy_text(device: str) -> str:
     """Check that a tiny target decodes the same greedy text on `device` as on the CPU."""
     with _tiny_target() as target:
-        return greedy_text(target, device)
+        return compare_greedy_text(target, device)
 
 
 def check_dspark_drafter(device: str) -> str:
     """Check that a tiny DSpark drafter drafts the same on `device` as on the CPU."""
     with _tiny_target() as target:
-        return rounds(target, write_drafter(target.with_name("dspark"), target), device)
+        return compare_drafts(target, write_drafter(target.with_name("dspark"), target), device)
 
 
 def check_draft_model(device: str) -> str:
     """Check that a tiny draft model drafts the same on `device` as on the CPU."""
     with _tiny_target() as target:
-        return rounds(target, write_noisy_copy(target.with_name("sibling"), target), device)
+        return compare_drafts(target, write_noisy_copy(target.with_name("sibling"), target), device)
 
 
 def check_mtp_head(device: str) -> str:
     """Check that a tiny MTP head drafts the same on `device` as on the CPU."""
     with _tiny_target(write_target_with_mtp_head) as target:
-        return rounds(target, Path(mtp.head_location(str(target))), device)
+        return compare_drafts(target, Path(mtp.head_location(str(target))), device)
 
 
 def check_deepseek_drafter(device: str) -> str:
@@ -86,7 +90,7 @@ def check_deepseek_drafter(device: str) -> str:
         random_v4.write(folder, {**random_v4.SMALL, "dspark_round_keys": False}, log=lambda line: None)
 
     with _tiny_target(write) as target:
-        return rounds(target, target, device)
+        return compare_drafts(target, target, device)
 
 
 @contextmanager
@@ -99,7 +103,7 @@ def _tiny_target(write: Callable[[Path], object] = write_target) -> Iterator[Pat
         yield target
 
 
-def rows(device: str) -> str:
+def check_draft_distributions(device: str) -> str:
     """Check that `device` makes the same *rows* from logits as the CPU, and draws the same tokens from them.
 
     A row is one position's draft distribution, as integer *counts* that sum to `MASS`.
@@ -128,17 +132,17 @@ def rows(device: str) -> str:
                     f"a row of {entries[row_index]} entries has other counts or another draw than the CPU's"
                 )
             compared_counts += len(row)
-    return f"{compared_counts:,} counts are the CPU's"
+    return f"{compared_counts:,} counts match the CPU's"
 
 
-def attention(device: str) -> str:
+def check_attention(device: str) -> str:
     """Check attention over contexts so long that the kernel splits their keys, as flash-decoding does."""
     split_notes = set()
     precisions = ((torch.float32, FP32_TOLERANCE), (torch.bfloat16, BF16_TOLERANCE))
     for head_shape, (dtype, tolerance) in itertools.product(ATTENTION_SHAPES, precisions):
-        error, unsplit_reason = attention_error(device, dtype, *head_shape)
+        error, unsplit_reason = attention_error(device, dtype, **head_shape)
         if not error < tolerance:
-            raise MismatchError(f"heads of {head_shape[2]} in {dtype} differ from the CPU's by {error:.1%}")
+            raise MismatchError(f"heads of {head_shape['head_size']} in {dtype} differ from the CPU's by {error:.1%}")
         split_notes.add(f"the keys are not split, because {unsplit_reason}" if unsplit_reason else "the keys are split")
     return f"{len(ATTENTION_SHAPES)} shapes of heads give the CPU's results; {'; '.join(sorted(split_notes))}"
 
@@ -173,12 +177,12 @@ def attention_error(
     return float(torch.cat(token_errors).max()), cache.split_keys.unused_because
 
 
-def experts(device: str) -> str:
+def check_experts(device: str) -> str:
     """Check that tiny MoE models give the CPU's logits."""
     return _compare_logits_with_cpu(device, tiny_experts.MODELS)
 
 
-def recurrent_layers(device: str) -> str:
+def check_recurrent_layers(device: str) -> str:
     """Check that a tiny model with recurrent layers gives the CPU's logits."""
     return _compare_logits_with_cpu(device, {"Qwen3.5": tiny_experts.LIKE_QWEN_3_5})
 
@@ -210,7 +214,7 @@ def _compute_random_model_logits(config: DecoderConfig, device: str, dtype: torc
     return torch.cat([model.forward(cache, segments).logits.float().cpu() for segments in passes])
 
 
-def greedy_text(target: Path, device: str) -> str:
+def compare_greedy_text(target: Path, device: str) -> str:
     """Check that `device` gives the CPU's greedy text, both with one token per pass and with several."""
     texts = [list(prompt) for prompt in PROMPTS]
     cpu_logits = _decode_logits(target, "cpu", "fp32", texts, tokens_per_pass=1)
@@ -222,7 +226,7 @@ def greedy_text(target: Path, device: str) -> str:
     error = np.linalg.norm(bf16_logits - cpu_logits) / np.linalg.norm(cpu_logits)
     if not error < BF16_TOLERANCE:
         raise MismatchError(f"logits in bf16 differ from the CPU's by {error:.1%}")
-    return f"{len(texts) * GENERATED_TOKENS} tokens are the CPU's; bf16 moves the logits by {error:.1%}"
+    return f"{len(texts) * GENERATED_TOKENS} tokens match the CPU's; bf16 moves the logits by {error:.1%}"
 
 
 def _decode_logits(target: Path, device: str, dtype: str, texts: list[list[int]], tokens_per_pass: int) -> np.ndarray:
@@ -246,7 +250,7 @@ def _decode_logits(target: Path, device: str, dtype: str, texts: list[list[int]]
     return np.concatenate(pass_logits, axis=1)
 
 
-def rounds(target: Path, drafter: Path, device: str) -> str:
+def compare_drafts(target: Path, drafter: Path, device: str) -> str:
     """Check that a drafter's proposals equal the CPU's in fp32. In bf16, where they may differ, it only has to run."""
     outline = open_outline(str(target))  # the part of the target that a drafter needs
     drafter_kind = kind_of(str(drafter))
@@ -266,9 +270,8 @@ def rounds(target: Path, drafter: Path, device: str) -> str:
         raise MismatchError(
             "other tokens than the CPU's" if error == 1 else f"draft distributions differ from the CPU's by {error:.1e}"
         )
-    return (
-        f"{len(cpu_proposals)} chains are the CPU's, distributions within {error:.0e}; {'; '.join(sorted(graph_notes))}"
-    )
+    graph_summary = "; ".join(sorted(graph_notes))
+    return f"{len(cpu_proposals)} chains match the CPU's, distributions within {error:.0e}; {graph_summary}"
 
 
 def describe_graphs(drafting: DraftedRounds) -> str:

@@ -27,7 +27,7 @@ def test_the_stand_in_passes_every_check(gpu, findings):
     assert report.usable, report.device
     assert sum(seen.endswith("in CUDA graphs") for seen in report.device.values()) == 3
     assert "the keys are not split, because Triton" in report.device["attention"]
-    assert "tokens are the CPU's" in doctor.as_text(report)
+    assert "tokens match the CPU's" in doctor.as_text(report)
 
 
 @pytest.mark.skipif(torch.cuda.is_available(), reason="this machine has a GPU")
@@ -40,7 +40,7 @@ def test_a_machine_without_a_card_is_told_so(findings):
 @pytest.mark.expensive
 def test_arithmetic_in_fp32_fails_the_rows_and_the_other_checks_still_run(gpu, findings, monkeypatch):
     monkeypatch.setattr(device_rows, "_exponentials", lambda values: values.float().exp().double())
-    for check in "attention", "experts", "recurrent_layers", "rounds":
+    for check in "check_attention", "check_experts", "check_recurrent_layers", "compare_drafts":
         monkeypatch.setattr(device_check, check, lambda *_, **__: 1 / 0)
     report = findings()
     assert not report.usable
@@ -53,9 +53,9 @@ def test_wrong_attention_fails_its_check_and_the_greedy_text(gpu, tiny_pair, mon
     honest = BatchedAttention.__call__
     monkeypatch.setattr(BatchedAttention, "__call__", lambda *given: honest(*given).flip(0))
     with pytest.raises(device_check.MismatchError, match="the text differs"):
-        device_check.greedy_text(tiny_pair.target, "cuda")
+        device_check.compare_greedy_text(tiny_pair.target, "cuda")
     with pytest.raises(device_check.MismatchError, match="heads of 128"):
-        device_check.attention("cuda")
+        device_check.check_attention("cuda")
 
 
 @pytest.mark.expensive
@@ -67,4 +67,4 @@ def test_a_product_that_is_slightly_off_fails_the_rounds(gpu, tiny_pair, monkeyp
 
     monkeypatch.setattr(DrafterNetwork, "condition_on_previous", condition_on_previous)
     with pytest.raises(device_check.MismatchError, match="the CPU's"):
-        device_check.rounds(tiny_pair.target, tiny_pair.drafter, "cuda")
+        device_check.compare_drafts(tiny_pair.target, tiny_pair.drafter, "cuda")

@@ -41,11 +41,11 @@ def network(config, device):
 
 
 def test_the_check_of_a_gpu_holds_experts_against_the_cpu(gpu, monkeypatch):
-    assert device_check.experts("cuda").startswith("models like gpt-oss, Qwen, Gemma 4 ")
+    assert device_check.check_experts("cuda").startswith("models like gpt-oss, Qwen, Gemma 4 ")
     honest = StackedExpertMatrix.product
     monkeypatch.setattr(StackedExpertMatrix, "product", lambda *given: honest(*given) * (1 + given[1].is_cuda / 50))
     with pytest.raises(device_check.MismatchError, match="like gpt-oss"):
-        device_check.experts("cuda")
+        device_check.check_experts("cuda")
 
 
 @each_model

@@ -153,11 +153,11 @@ def test_a_pass_waits_once_and_the_cache_is_as_large_as_described(gpu):
 
 
 def test_the_check_of_a_gpu_holds_its_states_against_the_cpu(gpu, monkeypatch):
-    assert "the CPU's logits" in device_check.recurrent_layers("cuda")
+    assert "the CPU's logits" in device_check.check_recurrent_layers("cuda")
     honest = recurrence.chunked
     monkeypatch.setattr(recurrence, "chunked", lambda state, rows, taken=None: honest(state, rows))
     with pytest.raises(device_check.MismatchError, match=r"like Qwen3\.5"):
-        device_check.recurrent_layers("cuda")
+        device_check.check_recurrent_layers("cuda")
 
 
 @pytest.mark.parametrize("config", [CONFIG, tiny_experts.LIKE_QWEN], ids=["recurrent", "plain"])

@@ -118,11 +118,11 @@ def check():
     patch_bf16_dot()
     logging.getLogger("dspark").addHandler(Refusing())
     with tempfile.TemporaryDirectory() as name, FakeCuda():
-        print(device_check.attention("cuda"))
+        print(device_check.check_attention("cuda"))
         heads, folder = {"num_attention_heads": 1, "num_key_value_heads": 1}, Path(name)
         one_layer = tiny_pair.write_target(folder / "model", num_hidden_layers=1, **heads)
-        print(device_check.rounds(one_layer, one_layer, "cuda"))
-        print(device_check.experts("cuda"))
+        print(device_check.compare_drafts(one_layer, one_layer, "cuda"))
+        print(device_check.check_experts("cuda"))
     interpret_blocks()
     interpret_v41()
 
