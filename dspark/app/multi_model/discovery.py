@@ -27,7 +27,7 @@ from pathlib import Path
 from dspark.app.instances import loaded_model
 from dspark.app.multi_model.folder_models import FolderModels
 from dspark.app.multi_model.offered_model import OfferedModel as OfferedModel
-from dspark.app.multi_model.options import ModelSection, SeveralModels
+from dspark.app.multi_model.options import ModelSection, MultiModelOptions
 from dspark.app.multi_model.scan_cache import ScanCache
 from dspark.app.multi_model.store_models import StoreModels
 from dspark.errors import UserError
@@ -48,7 +48,7 @@ _SHADOWED_REFUSAL = "a model of `dspark ls` has the same name: rename its folder
 class ModelDiscovery:
     """The models on disk, including refused models. Its methods read the disk, and any thread may call them."""
 
-    def __init__(self, options: SeveralModels, sections: Sequence[ModelSection]) -> None:
+    def __init__(self, options: MultiModelOptions, sections: Sequence[ModelSection]) -> None:
         self.options = options
         self.sections = sections
         self.folder = FolderModels(options.models_dir.absolute()) if options.models_dir else None

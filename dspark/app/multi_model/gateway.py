@@ -14,7 +14,7 @@ from dspark.app.multi_model import announcement, cards, routes
 from dspark.app.multi_model.catalog import ModelCatalog
 from dspark.app.multi_model.discovery import ModelDiscovery, OfferedModel
 from dspark.app.multi_model.model_server import STOP_TIMEOUT_S, ModelServer, server_arguments
-from dspark.app.multi_model.options import ModelSection, SeveralModels
+from dspark.app.multi_model.options import ModelSection, MultiModelOptions
 from dspark.app.multi_model.pool import ModelPool
 from dspark.app.serving import endpoints
 from dspark.process.memory import garbage
@@ -23,7 +23,7 @@ from dspark_spark.requests.defaults import SamplingDefaults
 
 
 def serve(
-    options: SeveralModels,
+    options: MultiModelOptions,
     sections: Sequence[ModelSection],
     endpoint: endpoints.BoundEndpoint,
     *,

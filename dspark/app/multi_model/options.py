@@ -21,7 +21,7 @@ NEVER = -1  # the value of --sleep-idle-seconds that keeps models loaded
 
 
 @dataclass(frozen=True, slots=True)
-class SeveralModels:
+class MultiModelOptions:
     """Which models a server offers, and when it unloads them."""
 
     TITLE: ClassVar[str] = "Several models on one port"
@@ -71,7 +71,7 @@ _GATEWAY_OPTIONS = (
     *ACCESS_OPTIONS,
     *("host", "port", "max_requests", "client_timeout", "shutdown_timeout", "public_metrics", "ui", "detach"),
     "load_deadline_s",
-    *(field.name for group in (SeveralModels, LogOptions) for field in fields(group)),
+    *(field.name for group in (MultiModelOptions, LogOptions) for field in fields(group)),
 )
 """The options that hold for the whole server, and so are refused in a section."""
 _MODEL_OPTIONS = (
@@ -95,7 +95,7 @@ def has_several_models(context: typer.Context) -> bool:
     if parameters["all_models"] or parameters["models_dir"] or context.meta.get(binding.MODEL_SECTIONS):
         return True
     for name in ("models_max", "sleep_idle_seconds"):
-        if parameters[name] != getattr(SeveralModels(), name):
+        if parameters[name] != getattr(MultiModelOptions(), name):
             raise UserError(f"{_flag(name)} needs a server of several models: add --all-models or --models-dir")
     return False
 

@@ -1,9 +1,10 @@
 """Decides which models a multi-model server has loaded, and holds each request until its model is loaded.
 
-Each loaded model is a child process, its `ModelServer`. A new child checks its files, makes a *plan* (a test of
-whether it fits in memory beside the other models), waits for a *place*, and loads.
-A place is a reservation of memory that also counts against --models-max. A model that waits for one is a *newcomer*.
-A start that seems to hang has *stalled*. It holds up no other model, and loses its place to a model that needs it.
+Each loaded model is a child process, its `ModelServer`. A model starts in three steps:
+
+1. The child checks its files and makes a memory plan, which tells whether it fits beside the other models.
+2. It waits for a reservation of memory, which also counts against --models-max. Meanwhile it is a *pending* model.
+3. It loads its weights. A start that hangs blocks no other model, and loses its reservation if another model needs it.
 """
 
 import asyncio
@@ -20,7 +21,7 @@ from enum import StrEnum
 
 from dspark.app.multi_model.discovery import OfferedModel
 from dspark.app.multi_model.model_server import ModelServer, ModelServerStartError
-from dspark.app.multi_model.options import NEVER, SeveralModels
+from dspark.app.multi_model.options import NEVER, MultiModelOptions
 from dspark.process.children.restart import FailureHistory, RestartPolicy
 from dspark_spark.requests.errors import ApiError, unavailable
 
@@ -28,7 +29,7 @@ logger = logging.getLogger(__name__)
 
 RESTART_POLICY = RestartPolicy(delays_s=(0, 30, 120, 600, 3600), stable_after_s=600)
 """How long requests are refused after crashes and failed loads. The delays are long, as a load may evict a model."""
-REFUSAL_DELAY_S = 5
+EARLY_FAILURE_BACKOFF_S = 5
 """How long requests are refused if a model fails before its first plan. It is short, as nothing was evicted yet."""
 MAX_STARTING_MODELS = 4
 """The most models that start at once. Even before it loads its weights, each has a process with a tokenizer."""
@@ -50,9 +51,9 @@ class PooledModelState(StrEnum):
 
 @dataclass(slots=True)
 class _Plan:
-    """The result of a starting model's latest plan. It is outdated once the pool's `places_version` has changed."""
+    """The result of a starting model's latest plan. It is outdated once `ModelPool._pool_version` has changed."""
 
-    places_version: int
+    pool_version: int
     has_memory: bool
 
 
@@ -77,11 +78,11 @@ class PooledModel:
     starter: asyncio.Task[None] | None = None
     """The task that starts the model for its waiting requests."""
     plan: _Plan | None = None
-    has_place: bool = False
+    has_reservation: bool = False
     was_load_terminated: bool = False
     """Whether SIGTERM has ended its last load. Such a load is tried again once."""
-    overtaken_by: set[str] = field(default_factory=set)
-    """The names of the models that have got a place while this model has waited for a place."""
+    admitted_ahead: set[str] = field(default_factory=set)
+    """The names of the models that came later, yet got a reservation while this model was pending."""
     unload_request_count: int = 0
 
     @property
@@ -115,7 +116,7 @@ class ModelPool:
 
     def __init__(
         self,
-        options: SeveralModels,
+        options: MultiModelOptions,
         start_server: Callable[[OfferedModel], ModelServer],
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
@@ -126,16 +127,16 @@ class ModelPool:
         self._clock = clock
         self._arrival_numbers = itertools.count()
         self._changed = asyncio.Event()
-        self._places_version = 0
-        """The number of times that a model has got a place, finished loading, or given up its place."""
+        self._pool_version = 0
+        """The number of times that a model has got a reservation, finished loading, or given up its reservation."""
         self._draining: PooledModel | None = None  # a busy model whose new requests wait, so that it can be evicted
-        self._evicting_for: PooledModel | None = None
-        self._is_interrupted = False
+        self._eviction_requester: PooledModel | None = None  # the pending model for which others are evicted
+        self._is_shutting_down = False
 
     @asynccontextmanager
     async def use(self, offered: OfferedModel) -> AsyncIterator[ModelServer]:
         """Wait until the model is loaded, and keep it loaded during the block. Raises ApiError."""
-        if self._is_interrupted:
+        if self._is_shutting_down:
             raise _shutdown_error()
         model = self.models.setdefault(offered.name, PooledModel(offered))
         if model.offered != offered:  # its files have changed
@@ -195,7 +196,7 @@ class ModelPool:
 
     def interrupt(self) -> None:
         """Shut down: refuse waiting and new requests, and stop the model servers, which end the running requests."""
-        self._is_interrupted = True
+        self._is_shutting_down = True
         for model in self.models.values():
             self._cancel_start(model, _shutdown_error())
             self._unload(model, "the server stops")
@@ -243,10 +244,10 @@ class ModelPool:
                 await self._wait_for_change()
 
     async def _load(self, model: PooledModel) -> None:
-        """Start a model's server, wait for a place, and load. With a place, it loads even if its clients have left."""
+        """Start a model's server and wait for a reservation. Then load the model, even if its clients have left."""
         logger.info("loading %s", model.offered.name)
         model.plan = None
-        model.overtaken_by.clear()
+        model.admitted_ahead.clear()
         may_start_again = not model.was_load_terminated
         model.was_load_terminated = False
         server = None
@@ -256,7 +257,7 @@ class ModelPool:
             model.state = PooledModelState.LOADING
             server.on_stall = self._changed.set
             server.ended.add_done_callback(lambda ended: self._forget_server(model, ended.result()))
-            if not await self._wait_for_place(model, server):
+            if not await self._wait_for_reservation(model, server):
                 self._unload(model, "no request waits for it any more")
                 return
             await server.load()
@@ -278,95 +279,95 @@ class ModelPool:
         self.on_loaded(server)
         self._mark_used(model)
         model.admit_waiting(server)  # before the model can be drained, so that no request waits for ever
-        self._note_changed_places()
+        self._bump_pool_version()
 
-    async def _wait_for_place(self, newcomer: PooledModel, server: ModelServer) -> bool:
-        """Wait until the newcomer has a place, and return True. Return False if its requests all leave before that."""
+    async def _wait_for_reservation(self, pending: PooledModel, server: ModelServer) -> bool:
+        """Wait until the model has a reservation, and return True. Return False if all its requests leave first."""
         try:
             while True:
                 _raise_if_ended(server)
-                if newcomer.plan is None or newcomer.plan.places_version != self._places_version:
-                    places_version = self._places_version
-                    placed_servers = [model.server for model in self._list_placed() if model.server]
-                    has_memory = await server.fits_beside(placed_servers)  # including those that are still loading
-                    newcomer.plan = _Plan(places_version, has_memory)
+                if pending.plan is None or pending.plan.pool_version != self._pool_version:
+                    pool_version = self._pool_version
+                    reserved_servers = [model.server for model in self._list_reserved() if model.server]
+                    has_memory = await server.fits_beside(reserved_servers)  # including those that are still loading
+                    pending.plan = _Plan(pool_version, has_memory)
                     self._changed.set()
                     continue
-                older_newcomers = self._list_older_newcomers(newcomer)
-                if self._may_take_place(newcomer, older_newcomers):
-                    for overtaken in older_newcomers:
-                        overtaken.overtaken_by.add(newcomer.offered.name)
-                    newcomer.has_place = True
-                    self._note_changed_places()
+                older_pending = self._list_older_pending(pending)
+                if self._may_reserve(pending, older_pending):
+                    for overtaken in older_pending:
+                        overtaken.admitted_ahead.add(pending.offered.name)
+                    pending.has_reservation = True
+                    self._bump_pool_version()
                     return True
-                if not newcomer.waiting:
+                if not pending.waiting:
                     return False
-                if not older_newcomers and not self._awaits_vram(newcomer):  # only the oldest newcomer evicts
-                    self._evict_for(newcomer)
+                if not older_pending and not self._awaits_vram(pending):  # only the oldest evicts
+                    self._evict_for(pending)
                 await self._wait_for_change()
         finally:
-            if self._evicting_for is newcomer:
+            if self._eviction_requester is pending:
                 self._drain(None)
             self._changed.set()
 
     def _list_starting(self) -> list[PooledModel]:
         return [model for model in self.models.values() if model.is_starting]
 
-    def _list_placed(self) -> list[PooledModel]:
-        return [model for model in self.models.values() if model.has_place]
+    def _list_reserved(self) -> list[PooledModel]:
+        return [model for model in self.models.values() if model.has_reservation]
 
-    def _list_older_newcomers(self, newcomer: PooledModel) -> list[PooledModel]:
-        """Return the newcomers that have made a plan, and whose oldest request is older than `newcomer`'s."""
-        newcomers = [model for model in self._list_starting() if model.plan and not model.has_place]
-        return [model for model in newcomers if model.oldest_arrival < newcomer.oldest_arrival]
+    def _list_older_pending(self, pending: PooledModel) -> list[PooledModel]:
+        """Return the pending models that have made a plan, and whose oldest request is older than `pending`'s."""
+        pending_models = [model for model in self._list_starting() if model.plan and not model.has_reservation]
+        return [model for model in pending_models if model.oldest_arrival < pending.oldest_arrival]
 
-    def _awaits_vram(self, newcomer: PooledModel) -> bool:
-        """Return whether the newcomer must wait for another load on a GPU, since a plan counts only VRAM in use."""
+    def _awaits_vram(self, pending: PooledModel) -> bool:
+        """Return whether the model must wait for another load on a GPU, since a plan counts only VRAM in use."""
         starting_on_gpu = [model for model in self._list_starting() if model.server and model.server.uses_vram]
-        return newcomer in starting_on_gpu and any(model.has_place for model in starting_on_gpu)
+        return pending in starting_on_gpu and any(model.has_reservation for model in starting_on_gpu)
 
-    def _may_take_place(self, newcomer: PooledModel, older_newcomers: list[PooledModel]) -> bool:
-        """Return whether the newcomer may take a place now, without an eviction.
+    def _may_reserve(self, pending: PooledModel, older_pending: list[PooledModel]) -> bool:
+        """Return whether the pending model may reserve memory now, without an eviction.
 
-        It may overtake each older newcomer only once, and only if --models-max leaves a place for that newcomer too.
+        It may overtake each older pending model only once, and only if --models-max leaves room for that model too.
         """
-        for model in older_newcomers:
-            is_planning = model.plan is None or model.plan.places_version != self._places_version
-            if is_planning or newcomer.offered.name in model.overtaken_by:
+        for model in older_pending:
+            is_planning = model.plan is None or model.plan.pool_version != self._pool_version
+            if is_planning or pending.offered.name in model.admitted_ahead:
                 return False
-        claimants = [*self._list_placed(), *older_newcomers]
+        claimants = [*self._list_reserved(), *older_pending]
         if not claimants:  # no eviction could free any memory
             return True
-        has_memory = newcomer.plan is not None and newcomer.plan.has_memory and not self._awaits_vram(newcomer)
-        return has_memory and not _is_at_limit(claimants, newcomer, self._options.models_max)
+        has_memory = pending.plan is not None and pending.plan.has_memory and not self._awaits_vram(pending)
+        return has_memory and not _is_at_limit(claimants, pending, self._options.models_max)
 
-    def _evict_for(self, newcomer: PooledModel) -> None:
-        """Take the next step to free a place: end a stalled load, unload an idle model, or drain a busy model.
+    def _evict_for(self, pending: PooledModel) -> None:
+        """Take the next step to free a reservation: end a stalled load, unload an idle model, or drain a busy model.
 
         A model with running requests is never unloaded, so a busy model is drained first.
         """
-        reason = f"{newcomer.offered.name} needs its place"
-        placed_models = self._list_placed()
-        if _is_at_limit(placed_models, newcomer, self._options.models_max):
-            # A model of the newcomer's kind must go anyway, which may also free enough memory.
-            placed_models = _select_same_kind(placed_models, newcomer)
-        stalled_servers = [model.server for model in placed_models if model.server and model.server.is_stalled]
-        loaded_models = [model for model in placed_models if model.state is PooledModelState.LOADED]
+        reason = f"{pending.offered.name} needs its place"
+        reserved_models = self._list_reserved()
+        if _is_at_limit(reserved_models, pending, self._options.models_max):
+            # A model of the pending model's kind must go anyway, which may also free enough memory.
+            reserved_models = _select_same_kind(reserved_models, pending)
+        stalled_servers = [model.server for model in reserved_models if model.server and model.server.is_stalled]
+        loaded_models = [model for model in reserved_models if model.state is PooledModelState.LOADED]
         idle_models = [model for model in loaded_models if not model.running]
         model_to_drain = None
-        if any(model.is_leaving for model in placed_models):
-            pass  # the place that the leaving model frees may be enough
+        if any(model.is_leaving for model in reserved_models):
+            pass  # the reservation that the leaving model frees may be enough
         elif stalled_servers:
             stalled_servers[0].abandon(f"its load has stopped making progress, and {reason}")
         elif idle_models:
             self._unload(min(idle_models, key=lambda model: model.last_used_s), reason)
         elif loaded_models:
             model_to_drain = min(loaded_models, key=lambda model: model.loaded_at_s)  # so that busy models take turns
-        self._evicting_for = newcomer
+        self._eviction_requester = pending
         self._drain(model_to_drain)
 
-    def _note_changed_places(self) -> None:
-        self._places_version += 1
+    def _bump_pool_version(self) -> None:
+        self._pool_version += 1
         self._changed.set()
 
     def _drain(self, model: PooledModel | None) -> None:
@@ -390,15 +391,15 @@ class ModelPool:
             self._record_failure(model, failure, may_have_evicted=True)
         model.server = None
         model.state = PooledModelState.UNLOADED
-        if model.has_place:
-            model.has_place = False
-            self._note_changed_places()
+        if model.has_reservation:
+            model.has_reservation = False
+            self._bump_pool_version()
         self._changed.set()
 
     def _record_failure(self, model: PooledModel, reason: str, *, may_have_evicted: bool) -> None:
         """Log a failure, keep its reason for clients, and set the time until which requests are refused."""
         logger.error("%s has failed: %s", model.offered.name, reason)
-        delay_s: float = REFUSAL_DELAY_S
+        delay_s: float = EARLY_FAILURE_BACKOFF_S
         if may_have_evicted:
             uptime_s = self._clock() - model.loaded_at_s if model.state is PooledModelState.LOADED else 0
             delay_s = model.failures.record(RESTART_POLICY, self._clock(), uptime_s) or 0
@@ -410,7 +411,7 @@ class ModelPool:
     def _explain_failure(self, model: PooledModel) -> ApiError:
         message = f"the model {model.offered.name!r} has failed: {model.error}"
         wait_s = math.ceil(model.retry_at_s - self._clock())
-        if wait_s > REFUSAL_DELAY_S:
+        if wait_s > EARLY_FAILURE_BACKOFF_S:
             message += f"; it can be tried again in {wait_s} s"
         return ApiError(500, message, type="server_error", param="model", code="model_failed")
 
@@ -418,15 +419,15 @@ class ModelPool:
 def _select_same_kind(models: list[PooledModel], other: PooledModel) -> list[PooledModel]:
     """Return the models of `other`'s kind: language models, or embedding models.
 
-    Each kind has --models-max places, so that neither kind evicts the other unless memory is short.
+    Each kind has --models-max reservations, so that neither kind evicts the other unless memory is short.
     """
     is_embedding_model = other.offered.summary.is_embedding_model
     return [model for model in models if model.offered.summary.is_embedding_model == is_embedding_model]
 
 
-def _is_at_limit(models: list[PooledModel], newcomer: PooledModel, models_max: int | None) -> bool:
-    """Return whether these models take all the places that --models-max gives to the newcomer's kind."""
-    return len(_select_same_kind(models, newcomer)) >= (models_max or math.inf)
+def _is_at_limit(models: list[PooledModel], pending: PooledModel, models_max: int | None) -> bool:
+    """Return whether these models take all the reservations that --models-max gives to the pending model's kind."""
+    return len(_select_same_kind(models, pending)) >= (models_max or math.inf)
 
 
 def _raise_if_ended(server: ModelServer) -> None:

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from dspark.app.multi_model.options import ModelSection, SeveralModels, has_several_models, read_sections
+from dspark.app.multi_model.options import ModelSection, MultiModelOptions, has_several_models, read_sections
 from dspark.app.options import binding, common, conflicts, file_options, help_pages, llama_options
 from dspark.app.options.settings import (
     AnswerMemoryOptions,
@@ -101,7 +101,7 @@ class ServeOptions(binding.OptionBundle):
     link: LinkOptions
     ranks: ParallelismOptions
     logs: LogOptions
-    several: SeveralModels
+    several: MultiModelOptions
     model: ModelName = None
     workers: WorkerCount = 1
     restart_worker: Annotated[bool, typer.Option(help="Start a worker again when it dies.")] = True

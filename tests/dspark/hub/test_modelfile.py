@@ -7,7 +7,7 @@ import pytest
 
 from dspark.app.instances import served_models
 from dspark.app.multi_model.discovery import ModelDiscovery
-from dspark.app.multi_model.options import SeveralModels
+from dspark.app.multi_model.options import MultiModelOptions
 from dspark.app.options.settings import ModelOptions
 from dspark.app.serving import endpoints, model_setup
 from dspark.errors import UserError
@@ -99,7 +99,7 @@ def test_a_server_of_the_same_weights_is_no_server_of_the_model(home, monkeypatc
 def test_a_gateway_notices_a_new_modelfile(home):
     create(home, "bot", system=SYSTEM)
     create(home, "other", system="Another.")
-    discovery = ModelDiscovery(SeveralModels(all_models=True), [])
+    discovery = ModelDiscovery(MultiModelOptions(all_models=True), [])
     [before] = discovery.find("bot")
     assert discovery.find("bot") == [before]
     shutil.copyfile(ollama.find_manifest_file("other"), ollama.find_manifest_file("bot"))

@@ -24,7 +24,7 @@ from dspark.app.multi_model.cards import FixedContexts
 from dspark.app.multi_model.catalog import ModelCatalog
 from dspark.app.multi_model.discovery import ModelDiscovery
 from dspark.app.multi_model.model_server import DESCRIBING_PATHS
-from dspark.app.multi_model.options import ACCESS_OPTIONS, ModelSection, SeveralModels
+from dspark.app.multi_model.options import ACCESS_OPTIONS, ModelSection, MultiModelOptions
 from dspark.app.multi_model.pool import ModelPool
 from dspark.app.options.settings import HttpOptions
 from tests.lab.differential.serving.model_files import SHORT_CONTEXT_TOKENS, build_files
@@ -97,7 +97,7 @@ def guard_as_model_server(app, secret):
 
 def build_gateway(settings, model_folder, start_model_server):
     """Return a gateway whose only model is loaded before the first request, and is meant unless one names another."""
-    options = SeveralModels()
+    options = MultiModelOptions()
     section = ModelSection(MODEL_NAME, str(model_folder), settings.model_aliases)
     pool = ModelPool(options, start_model_server)
     catalog = ModelCatalog(ModelDiscovery(options, [section]), pool)

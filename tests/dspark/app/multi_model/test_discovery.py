@@ -11,7 +11,7 @@ from typer.testing import CliRunner
 from dspark.app.cli import app
 from dspark.app.multi_model import folder_models, gateway, scan_cache
 from dspark.app.multi_model.discovery import ModelDiscovery
-from dspark.app.multi_model.options import ModelSection, SeveralModels
+from dspark.app.multi_model.options import ModelSection, MultiModelOptions
 from dspark.app.storage import hub_items
 from dspark.errors import UserError
 from dspark.models.engines.llama_cpp import library
@@ -22,7 +22,7 @@ from tests.dspark.hub.other_programs import OWN_HOST, home, pulled, put  # noqa:
 
 def list_names(sections=(), **options):
     return sorted(
-        model.name for model in ModelDiscovery(SeveralModels(**options), sections).scan() if not model.is_refused
+        model.name for model in ModelDiscovery(MultiModelOptions(**options), sections).scan() if not model.is_refused
     )
 
 
@@ -67,7 +67,7 @@ def test_a_folder_offers_models_at_any_depth(tmp_path, packed_pair, monkeypatch)
     (tmp_path / "maker" / "loop").symlink_to(tmp_path)
     expected = ["a/b/c/d/e/q4", "a/b/c/d/e/q8", "maker/one-GGUF", "maker/tuned"]
     assert list_names(models_dir=tmp_path) == expected
-    discovery = ModelDiscovery(SeveralModels(models_dir=tmp_path), [])
+    discovery = ModelDiscovery(MultiModelOptions(models_dir=tmp_path), [])
     assert [find_names(discovery, name.upper()) for name in expected] == [[name] for name in expected]
     monkeypatch.setattr(folder_models, "MAX_NESTED_FOLDERS", 1)
     discovery.scan()
@@ -77,7 +77,7 @@ def test_a_folder_offers_models_at_any_depth(tmp_path, packed_pair, monkeypatch)
 def test_a_nested_folder_leaves_its_name_to_the_cache(hub, home):  # noqa: F811
     snapshot = cache_files(hub.cache, "org/Tiny", hub.files)
     put(home / "models" / "org" / "Tiny" / "copy.gguf")
-    discovery = ModelDiscovery(SeveralModels(all_models=True, models_dir=home / "models"), [])
+    discovery = ModelDiscovery(MultiModelOptions(all_models=True, models_dir=home / "models"), [])
     assert [model.path for model in discovery.find("org/Tiny")] == [snapshot]
     assert [model.is_refused for model in discovery.scan()] == [False, True]
 
@@ -86,7 +86,7 @@ def test_a_nested_folder_leaves_its_name_to_the_cache(hub, home):  # noqa: F811
 def test_a_section_without_files_keeps_its_names(hub, home, name):  # noqa: F811
     cache_files(hub.cache, "org/Tiny-1B", hub.files)
     sections = [ModelSection("tiny", str(home / "unmounted"), ["org/Tiny-1B"])]
-    discovery = ModelDiscovery(SeveralModels(all_models=True), sections)
+    discovery = ModelDiscovery(MultiModelOptions(all_models=True), sections)
     assert [(model.name, model.is_refused) for model in discovery.find(name)] == [("tiny", True)]
     assert all(model.is_refused for model in discovery.scan())
 
@@ -97,7 +97,7 @@ def test_a_name_does_not_pass_on_when_its_files_vanish(hub, home, monkeypatch, s
     cache_files(hub.cache, "org/Tiny-1B", hub.files)
     file = put(home / "models" / "tiny" / "mine.gguf")
     monkeypatch.chdir(home if is_in_models_dir else home / "models")
-    options = SeveralModels(all_models=True, models_dir=home / "models" if is_in_models_dir else None)
+    options = MultiModelOptions(all_models=True, models_dir=home / "models" if is_in_models_dir else None)
     discovery = ModelDiscovery(options, [section] if section else [])
     name = section.name if section else "tiny"
     if not (section or is_in_models_dir):  # a request never names a path
@@ -116,7 +116,7 @@ def test_every_name_of_a_model_gets_its_section(hub, home):  # noqa: F811
     of_hub = ModelSection("tiny:3b")
     of_ollama = ModelSection("Other")
     for all_models in (True, False):
-        discovery = ModelDiscovery(SeveralModels(all_models=all_models), [of_hub, of_ollama])
+        discovery = ModelDiscovery(MultiModelOptions(all_models=all_models), [of_hub, of_ollama])
         for name in ("tiny:3b", "org/Tiny-3B-GGUF", "org/Tiny-3B-GGUF:q8_0", "other", "other:latest"):
             assert [model.section for model in discovery.find(name)] == [of_ollama if "other" in name else of_hub], name
 
@@ -126,7 +126,7 @@ def test_a_gguf_that_needs_llama_cpp_is_offered_once_that_is_installed(tmp_path,
     monkeypatch.delenv(library.SWITCH, raising=False)
     (tmp_path / "olmo.gguf").write_bytes(gguf_header("olmo2", notes="x" * 100_000))
     monkeypatch.setattr(library, "obstacle", lambda: "it is not installed")
-    discovery = ModelDiscovery(SeveralModels(models_dir=tmp_path), [])
+    discovery = ModelDiscovery(MultiModelOptions(models_dir=tmp_path), [])
     assert "install llama`" in discovery.scan()[0].summary.refusal
     monkeypatch.setattr(library, "obstacle", lambda: None)
     assert find_names(discovery, "olmo") == ["olmo"]
@@ -139,7 +139,7 @@ def test_only_what_is_named_or_has_changed_is_read(hub, home, monkeypatch):  # n
     read = []
     list_repository = hub_items.list_repository
     monkeypatch.setattr(hub_items, "list_repository", lambda name: read.append(name) or list_repository(name))
-    discovery = ModelDiscovery(SeveralModels(all_models=True), [])
+    discovery = ModelDiscovery(MultiModelOptions(all_models=True), [])
     for name in ("org/M1-1B", "m1:1b", "org/m1-1b", "org/Absent", "absent"):
         discovery.find(name)
     assert read == ["org/M1-1B"]

@@ -19,7 +19,7 @@ from dspark.app.cli import app
 from dspark.app.instances import children, registry, served_models
 from dspark.app.multi_model.discovery import OfferedModel
 from dspark.app.multi_model.model_server import ModelServer, server_arguments
-from dspark.app.multi_model.options import SeveralModels
+from dspark.app.multi_model.options import MultiModelOptions
 from dspark.app.multi_model.pool import ModelPool
 from dspark.errors import UserError
 from dspark.process.memory import host_memory
@@ -258,7 +258,7 @@ async def test_the_planner_counts_the_caches_that_loaded_models_have_not_filled_
     def start_server(model):
         return ModelServer(model, server_arguments(given, model, None), {}, deadline_s=300)
 
-    pool = ModelPool(SeveralModels(models_max=0), start_server)
+    pool = ModelPool(MultiModelOptions(models_max=0), start_server)
     try:
         for name in "abc":
             async with pool.use(OfferedModel(name, str(packed_pair.target), packed_pair.target)):

@@ -15,7 +15,7 @@ from dspark.app.instances import control, loaded_model, registry
 from dspark.app.multi_model.cards import FixedContexts, ModelCards
 from dspark.app.multi_model.catalog import ModelCatalog
 from dspark.app.multi_model.discovery import ModelDiscovery
-from dspark.app.multi_model.options import ModelSection, SeveralModels
+from dspark.app.multi_model.options import ModelSection, MultiModelOptions
 from dspark.app.multi_model.pool import ModelPool, PooledModel, PooledModelState
 from dspark.app.storage import inventory, removal
 from dspark.errors import UserError
@@ -53,7 +53,7 @@ def machine(hub, home, monkeypatch):  # noqa: F811
         return folder
 
     def start(*sections):
-        options = SeveralModels(all_models=True, models_dir=home / "models")
+        options = MultiModelOptions(all_models=True, models_dir=home / "models")
         pool = ModelPool(options, None)
         return SimpleNamespace(pool=pool, catalog=ModelCatalog(ModelDiscovery(options, sections), pool))
 

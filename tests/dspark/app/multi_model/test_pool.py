@@ -8,7 +8,7 @@ import pytest
 
 from dspark.app.multi_model.discovery import OfferedModel
 from dspark.app.multi_model.model_server import ModelServerStartError
-from dspark.app.multi_model.options import SeveralModels
+from dspark.app.multi_model.options import MultiModelOptions
 from dspark.app.multi_model.pool import MAX_STARTING_MODELS, RESTART_POLICY, ModelPool
 from dspark.startup.model_summary import ModelSummary
 from dspark_spark.requests.errors import ApiError
@@ -68,7 +68,7 @@ class Machine:
         self.loads = []
         self.may_load = asyncio.Event()
         self.may_load.set()
-        self.pool = ModelPool(SeveralModels(**options), lambda model: FakeServer(self, model), lambda: self.now_s)
+        self.pool = ModelPool(MultiModelOptions(**options), lambda model: FakeServer(self, model), lambda: self.now_s)
 
     @property
     def loaded(self):
