@@ -60,7 +60,7 @@ def prompts(kind: str, count: int) -> list[str]:
     ]
 
 
-def likeness(new: Sequence[str], earlier: Sequence[str]) -> float:
+def word_overlap(new: Sequence[str], earlier: Sequence[str]) -> float:
     """Return the mean fraction of a new prompt's words that also occur in the most similar earlier prompt."""
     earlier_word_sets = [set(_words(text)) for text in earlier]
     shares = [

@@ -1,12 +1,12 @@
-"""What `--remember-answers` gains on prompts that the server has never seen.
+"""How much `--remember-answers` raises the acceptance length on prompts that the server has never seen.
 
 One server answers earlier prompts in one scope, and then new ones: in that scope, and each in a scope of its own, which
 is what a server that forgets would do. No scope gets a prompt twice.
 
 There are 60 earlier prompts and by default 20 new ones, and all are answered greedily. The prompts are model-written,
-from a few templates on which the mixing rule was fitted too. *Likeness* is the share of a new prompt's words in the
-nearest earlier prompt. *Repeated runs* are an answer's runs of four words that earlier answers had. `--saved
-docs/images/answers.json` redraws the picture.
+from a few templates on which the mixing rule was fitted too. *Prompt overlap* is the share of a new prompt's words in
+the nearest earlier prompt. *Repeated 4-grams* is the share of an answer's word 4-grams that earlier answers had.
+`--saved docs/images/answers.json` redraws the picture.
 """
 
 from collections.abc import Callable, Sequence
@@ -100,7 +100,7 @@ def _measure(
         "tokens_per_step": steps,
         "gain": round(steps[REMEMBERS] / steps[FORGETS], 3),
         "by_answers_seen": [*curve, [len(old), steps[REMEMBERS]]],
-        "prompt_likeness": round(answer_prompts.likeness(new, old), 3),
+        "prompt_likeness": round(answer_prompts.word_overlap(new, old), 3),
         "repeated_runs": round(answer_prompts.repeated(texts, [one.text for one in earlier]), 3),
         "steps_without_drafts": {arm: _speculation_total(found[arm], "target_only_steps") for arm in arms},
         "text_differences": sum(one.text != text for arm in arms for one, text in zip(found[arm], texts, strict=True)),
@@ -127,7 +127,9 @@ def _rate(answers: Sequence[TimedCompletion]) -> float:
 
 
 def as_table(result: dict[str, Any]) -> str:
-    rows: list[list[object]] = [["traffic", "tokens per step", "forgetting", "gain", "likeness", "repeated runs"]]
+    rows: list[list[object]] = [
+        ["traffic", "acceptance length", "without remembered answers", "ratio", "prompt overlap", "repeated 4-grams"]
+    ]
     lines = []
     for kind, one in result["traffic"].items():
         figures = (*(one["tokens_per_step"][arm] for arm in (REMEMBERS, FORGETS)), one["gain"])

@@ -40,8 +40,8 @@ def test_no_scope_gets_a_prompt_twice(kind, timed):
     assert result.get("speed_up") == ({"remembers": 2, "forgets": 1} if timed else None)
 
 
-def test_likeness_and_repetition():
-    assert answer_prompts.likeness(["A b c d", "x y"], ["a b z", "b c d"]) == (3 / 4 + 0) / 2
+def test_word_overlap_and_repetition():
+    assert answer_prompts.word_overlap(["A b c d", "x y"], ["a b z", "b c d"]) == (3 / 4 + 0) / 2
     assert answer_prompts.repeated(["a b c d e", "a b"], ["x a b c d"]) == 1 / 2
 
 
