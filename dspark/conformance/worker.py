@@ -137,7 +137,9 @@ def _tiny_mtp_drafter() -> _TinyDrafter:
     spec = mtp.builtin_head_spec(folder.name, target)
 
     def load() -> Any:
-        return mtp.load(Path(mtp.head_location(folder.name)), target, LoadSettings("cpu", "fp32", slots=4, length=512))
+        return mtp.load(
+            Path(mtp.head_location(folder.name)), target, LoadSettings("cpu", "fp32", slots=4, max_context=512)
+        )
 
     facts = Facts(spec.compatibility(target, tokenizer_hash(target.tokenizer())), deterministic=True)
     return _TinyDrafter(load, facts, spec.max_depth)

@@ -225,7 +225,7 @@ def load(location: Path, target: TargetOutline, loading: LoadSettings) -> Drafte
         window=description.window,
         copies_prefixes=description.copies_prefixes,
         eos_ids=eos_ids,
-        pool=loading.pool,
+        pool=loading.kv_cache_tokens,
         tree_capacity=_count_positions(engine, loading) if description.computes_trees else 0,
     )
     shortlists = None
@@ -350,7 +350,7 @@ def _choose_engine(source: TargetSource, options: ModelEngineOptions) -> ModelEn
 
 def _slot_capacity(engine: ModelEngine, loading: LoadSettings) -> int:
     """Return the positions that a slot needs: its context, one round, and a second round for working ahead."""
-    return min(loading.length + 2 * (MAX_DEPTH + 1), engine.description.max_context)
+    return min(loading.max_context + 2 * (MAX_DEPTH + 1), engine.description.max_context)
 
 
 def _count_positions(engine: ModelEngine, loading: LoadSettings) -> int:

@@ -376,7 +376,7 @@ class LoadSettings:
     device: str
     dtype: str
     slots: int
-    length: int
+    max_context: int
     """The maximum length of a slot's context, in tokens."""
     threads: int | None = None
     favour_repetition: bool = True
@@ -394,7 +394,7 @@ class LoadSettings:
     """The engine options that have no field above."""
     shortlist: int | None = None
     """The number of leading token ids in every shortlist: 0 for all, None for the default."""
-    pool: int | None = None
+    kv_cache_tokens: int | None = None
     """The size of the KV pool that all slots share, in tokens, if the drafter's footprint `has_kv_pool`."""
     colocated_target: ColocatedTarget | None = None
     """The target, if the drafter runs in the target's process."""

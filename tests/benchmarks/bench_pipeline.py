@@ -469,7 +469,7 @@ def time_waits(server, prompt_tokens, delay_s):
 def run_waiting(testbed, options):
     # With a RAM tier, a request would also wait for the offloading of the previous repetition's prompt.
     words = [*prepare_sleeping_target(testbed, options, slots=2), "--prefix-cache-gib", 0]
-    step_s = sleeping_stage.PASS_S + sleeping_stage.TOKEN_S * EngineSettings().prefill_chunk
+    step_s = sleeping_stage.PASS_S + sleeping_stage.TOKEN_S * EngineSettings().max_num_batched_tokens
     delays_s = [step_s * (number + 0.5) / options.repetitions for number in range(options.repetitions)]
     rows = [["stages", "short request, s", "over one machine", "cancellation, s", "over one machine"]]
     means_s = {}

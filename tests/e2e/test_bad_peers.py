@@ -76,7 +76,7 @@ def member(parts: Parts, address: str, security: Security, deadline_ms: int = 20
 
 def rig_of(parts: Parts, members: Sequence[PoolMember]) -> tuple[Rig, DraftPool]:
     pool = DraftPool(members)
-    settings = plain_settings(slots=4, max_context=LENGTH, prefill_chunk=32)
+    settings = plain_settings(slots=4, max_context=LENGTH, max_num_batched_tokens=32)
     core = Engine(parts.model, parts.tokenizer, settings, parts.drafter, pool)
     engine = EngineRunner(core, ServerMetrics(parts.drafter.depth))
     return Rig(parts, engine, Wire(parts.worker())), pool

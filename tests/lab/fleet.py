@@ -109,7 +109,7 @@ def simulate(setup: CapacityInputs, seed: int = 1) -> tuple[float, float]:
         direct=False,
         abort_permille=0,
         watched=False,
-        prefill_chunk=256,
+        max_num_batched_tokens=256,
         predictions=False,
         period=0,
     )

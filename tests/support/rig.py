@@ -381,7 +381,7 @@ def build_pool_rig(
     **hello: object,
 ) -> PoolRig:
     """`workers`: worker processes, or how many; or `wires` to workers that other rigs use too."""
-    settings = settings or plain_settings(slots=4, max_context=LENGTH, prefill_chunk=32)
+    settings = settings or plain_settings(slots=4, max_context=LENGTH, max_num_batched_tokens=32)
     if isinstance(workers, int):
         workers = [parts.worker(step_deadline_ms=600_000) for _ in range(workers)]
     values = {"step_deadline_ms": deadline_ms, "max_slots": settings.slots, "max_in_flight": max(2, settings.slots)}
@@ -427,7 +427,7 @@ def build_rig(
     answers=None,
     **hello: object,
 ) -> Rig:
-    settings = settings or plain_settings(slots=4, max_context=LENGTH, prefill_chunk=32)
+    settings = settings or plain_settings(slots=4, max_context=LENGTH, max_num_batched_tokens=32)
     wire = Wire(worker or parts.worker(step_deadline_ms=600_000))
     values = {"step_deadline_ms": deadline_ms, "max_slots": settings.slots, "max_in_flight": max(2, settings.slots)}
     parameters = parts.parameters(**(values | hello))

@@ -174,7 +174,7 @@ def _make_load_settings(settings: WorkerSettings, spec: DrafterSpec) -> LoadSett
         engine_options=settings.engine_options,
         shortlist=settings.draft_shortlist,
         turns=settings.draft_turns,
-        pool=given_or(settings.kv_cache_tokens, None),
+        kv_cache_tokens=given_or(settings.kv_cache_tokens, None),
     )
 
 
@@ -204,11 +204,11 @@ def plan_drafter(
 ) -> MemoryPlan:
     """Plan the drafter's memory, or raise UserError. With `chooses_context`, the plan picks the context length."""
     footprint = spec.footprint(loading.options)
-    min_pool_tokens = 1 if chooses_context else loading.length
+    min_pool_tokens = 1 if chooses_context else loading.max_context
     request = MemoryRequest(
         slots=loading.slots,
-        max_context=AUTO if chooses_context else loading.length,
-        kv_cache_tokens=max(loading.pool, min_pool_tokens) if loading.pool else AUTO,
+        max_context=AUTO if chooses_context else loading.max_context,
+        kv_cache_tokens=max(loading.kv_cache_tokens, min_pool_tokens) if loading.kv_cache_tokens else AUTO,
         prefix_cache_gib=0.0,
         padding_slots=1 if footprint.on_gpu else 0,
     )
@@ -232,9 +232,9 @@ def build(settings: WorkerSettings, at_exit: AtExit = lambda close: None) -> Wor
         logger.warning("%s has no effect: llama.cpp computes GGUFs only, and not %s", llama_cpp_option, spec.location)
     plan = plan_drafter(spec, loading, chooses_context=settings.max_context is AUTO)
     has_pool = plan.shape.is_pool_shared and spec.footprint(loading.options).has_kv_pool
-    pool = plan.shape.kv_cache_tokens + loading.slots * SPARE_TOKENS_PER_SLOT if has_pool else None
+    kv_cache_tokens = plan.shape.kv_cache_tokens + loading.slots * SPARE_TOKENS_PER_SLOT if has_pool else None
     context = plan.context
-    loading = replace(loading, length=plan.shape.max_context, pool=pool)
+    loading = replace(loading, max_context=plan.shape.max_context, kv_cache_tokens=kv_cache_tokens)
     if plan.gpu_layers and plan.gpu_layers.is_planned:
         loading = replace(
             loading, engine_options=replace(loading.engine_options, n_gpu_layers=plan.gpu_layers.offloaded)
@@ -273,7 +273,8 @@ def build_beside(
     if settings.draft_shortlist is not None:
         raise UserError(f"--draft-shortlist: {spec.location} {NO_SHORTLIST_MESSAGE}")
     loading = replace(_make_load_settings(settings, spec), colocated_target=beside)
-    loading = replace(loading, pool=loading.pool and loading.pool + loading.slots * SPARE_TOKENS_PER_SLOT)
+    if loading.kv_cache_tokens:
+        loading = replace(loading, kv_cache_tokens=loading.kv_cache_tokens + loading.slots * SPARE_TOKENS_PER_SLOT)
     return _load_worker(settings, target, on_llama_cpp, spec, loading, at_exit)
 
 
@@ -308,9 +309,9 @@ def _load_worker(
         kind.load(spec.location, target, loading),
         parameters,
         slots=loading.slots,
-        length=loading.length,
-        window=window_of(spec, loading.length),
-        pool=loading.pool,
+        length=loading.max_context,
+        window=window_of(spec, loading.max_context),
+        pool=loading.kv_cache_tokens,
         ahead=settings.work_ahead,
         answers=answers,
     )

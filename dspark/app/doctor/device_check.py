@@ -259,7 +259,7 @@ def compare_drafts(target: Path, drafter: Path, device: str) -> str:
     graph_notes = set()
     for run_device, dtype in (("cpu", "fp32"), (device, "fp32"), (device, "bf16")):
         # No proposal (chain) ends early, since a CPU does that by another rule than a GPU, which runs all passes.
-        settings = LoadSettings(run_device, dtype, slots=5, length=64, stop_below=0.0)
+        settings = LoadSettings(run_device, dtype, slots=5, max_context=64, stop_below=0.0)
         drafting = DraftedRounds(drafter_kind.load(drafter, outline, settings), spec, settings)
         proposals_by_run.append(drafting.draft_random_batches(min(spec.max_depth, DEPTH), rounds=6))
         if run_device != "cpu":

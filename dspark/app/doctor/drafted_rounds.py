@@ -46,7 +46,7 @@ class DraftedRounds:
         self._tap_width = spec.tap_width
         self._tokens = tokens
         self.sampler = sampler_for(drafter, spec.vocab_size, MAX_SUPPORT)
-        self.slots = DraftSlots(drafter, loading.slots, loading.length)
+        self.slots = DraftSlots(drafter, loading.slots, loading.max_context)
         self._random = np.random.default_rng(seed)
         self._anchors: dict[int, int] = {}
 

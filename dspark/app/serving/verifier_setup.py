@@ -280,7 +280,7 @@ def engine_settings(model: ResolvedModel, decoding: DecodingOptions) -> EngineSe
     return EngineSettings(
         slots=model.shape.slots,
         max_context=model.shape.max_context,
-        prefill_chunk=model.pair.engine.prefill_chunk_tokens(),
+        max_num_batched_tokens=model.pair.engine.prefill_chunk_tokens(),
         kv_cache_tokens=model.kv_cache_tokens,
         prefix_cache_gib=model.prefix_cache_gib,
         cache_limits=model.initial_limits,

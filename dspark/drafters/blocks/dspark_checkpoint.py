@@ -163,5 +163,5 @@ def _load_network(stored: StoredDrafter, target: TargetOutline, loading: LoadSet
     """Load this rank's shard of the network."""
     share = RankShare.of(stored.config, loading.group) if loading.group else None
     return load_drafter(
-        stored, target, device=loading.device, dtype=loading.dtype, max_positions=loading.length, share=share
+        stored, target, device=loading.device, dtype=loading.dtype, max_positions=loading.max_context, share=share
     )

@@ -48,16 +48,18 @@ def build_drafter(
         from dspark.drafters.blocks.on_device.block_drafter import DeviceBlockDrafter
 
         steps = _build_device_steps(network, unsharded_sizes, draft_ids, loading)
-        return DeviceBlockDrafter(steps, draft_ids, loading.length)
+        return DeviceBlockDrafter(steps, draft_ids, loading.max_context)
     if loading.group is not None:
         network = ShardedNetwork(loading.group, network, unsharded_sizes)
     if phrase_index is not None and isinstance(network, PackedDrafter) and network.native_heads is not None:
-        drafter: BlockDrafter = CompiledBlockDrafter(network, draft_ids, loading.slots, loading.length, phrase_index)
+        drafter: BlockDrafter = CompiledBlockDrafter(
+            network, draft_ids, loading.slots, loading.max_context, phrase_index
+        )
     else:
         drafter = BlockDrafter(
-            network, draft_ids, loading.slots, loading.length, copy=loading.favour_repetition, phrases=phrase_index
+            network, draft_ids, loading.slots, loading.max_context, copy=loading.favour_repetition, phrases=phrase_index
         )
-    drafter.has_kv_pool = loading.pool is not None
+    drafter.has_kv_pool = loading.kv_cache_tokens is not None
     return drafter
 
 
@@ -96,6 +98,6 @@ def _build_device_steps(
     from dspark.drafters.blocks.on_torch.block_network import TorchBlockNetwork
 
     assert isinstance(network, TorchBlockNetwork)
-    searched_tokens = min(MAX_SEARCHED_TOKENS, loading.length + MAX_NGRAM) if loading.favour_repetition else 0
-    arguments = network, unsharded_sizes, draft_ids, loading.slots, loading.length, searched_tokens
+    searched_tokens = min(MAX_SEARCHED_TOKENS, loading.max_context + MAX_NGRAM) if loading.favour_repetition else 0
+    arguments = network, unsharded_sizes, draft_ids, loading.slots, loading.max_context, searched_tokens
     return ShardedSteps(loading.group, *arguments) if loading.group else BlockSteps(*arguments)

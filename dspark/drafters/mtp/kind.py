@@ -130,12 +130,19 @@ def load(location: Path, target: TargetOutline, loading: LoadSettings) -> Drafte
     if loading.group is not None:
         raise ModelConfigError(ONE_RANK)
     head = _find_head(location.as_posix())
-    capacity = min(loading.length + MAX_DEPTH, head.config.max_context)
+    capacity = min(loading.max_context + MAX_DEPTH, head.config.max_context)
     head_network = network.load(head.config, with_shared_matrices(head, target), loading.options, capacity)
     stop_below = STOP_BELOW if loading.stop_below is None else loading.stop_below
     logit_cost = estimate_logit_cost(head.config, target.config.layers, DEFAULT_DEPTH)
     return MtpDrafter(
-        head_network, head.config, loading.slots, capacity, stop_below, loading.shortlist, loading.pool, logit_cost
+        head_network,
+        head.config,
+        loading.slots,
+        capacity,
+        stop_below,
+        loading.shortlist,
+        loading.kv_cache_tokens,
+        logit_cost,
     )
 
 

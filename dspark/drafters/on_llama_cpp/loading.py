@@ -150,7 +150,9 @@ def load(graph: LlamaDrafterGraph, target: TargetOutline, loading: LoadSettings)
         # Otherwise the prefill of Gemma 4 E2B or E4B would run all layers instead of half of them.
         target_context.taps_only_outputs = True
         return LlamaAssistantDrafter(context, beside, graph.vocab_size, stop_below)
-    kv_cells = min(slots * loading.length, loading.pool or slots * loading.length) + slots * _SPARE_CELLS
+    kv_cells = (
+        min(slots * loading.max_context, loading.kv_cache_tokens or slots * loading.max_context) + slots * _SPARE_CELLS
+    )
     if not graph.in_passes:
         is_causal = bool(graph.metadata("attention.causal", False))
         context = library.DraftContext(
@@ -159,18 +161,20 @@ def load(graph: LlamaDrafterGraph, target: TargetOutline, loading: LoadSettings)
         return LlamaBlockDrafter(context, graph)
     expert_tensor_name = next(filter(_EXPERT_TENSOR_NAME.match, graph.tensor_bytes()), None)
     sizes = _Sizes(graph.tap_width, graph.vocab_size, expert_tensor_name)
-    slot_length = loading.length + MAX_PASSES
+    slot_length = loading.max_context + MAX_PASSES
     shortlist = 0  # These drafters compute logits for the whole vocabulary.
     drafter: MtpDrafter
     if graph.drafter_type is LlamaDrafterType.EAGLE:
         context = library.DraftContext(model, slots + 1, kv_cells, max_tokens=max_tokens, target=target_context)
         eagle = EagleNetwork(context, encoder_sequence=slots)
-        drafter = EagleDrafter(eagle, sizes, slots, slot_length, stop_below, shortlist, loading.pool)
+        drafter = EagleDrafter(eagle, sizes, slots, slot_length, stop_below, shortlist, loading.kv_cache_tokens)
     else:
         context = _new_head_context(model, slots, kv_cells, max_tokens)
         can_share_prefixes = graph.architecture not in INDEXER_ARCHITECTURES
         network = HeadNetwork(context, len(graph.blocks), can_share_prefixes=can_share_prefixes)
-        drafter = HeadDrafter(context, network, sizes, slots, slot_length, stop_below, shortlist, loading.pool)
+        drafter = HeadDrafter(
+            context, network, sizes, slots, slot_length, stop_below, shortlist, loading.kv_cache_tokens
+        )
     # The drafter prefills one slice for each pass of the target, so a slice must be as long as the target's chunk.
     if beside:
         target_setup = cast("LlamaCppTarget", beside.target).model.setup

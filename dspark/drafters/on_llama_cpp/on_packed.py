@@ -62,5 +62,7 @@ def footprint(
 
 def load(stored: GgufDrafter, target: TargetOutline, settings: LoadSettings) -> Drafter:
     """Load the drafter, with the matrices that it borrows from the target. Raises ModelConfigError."""
-    network = load_drafter(stored, target, device=settings.device, dtype=settings.dtype, max_positions=settings.length)
+    network = load_drafter(
+        stored, target, device=settings.device, dtype=settings.dtype, max_positions=settings.max_context
+    )
     return blocks.build_drafter(network, stored.config, stored.draft_ids, settings)

@@ -34,7 +34,7 @@ def configure_cache(
         slots=settings.slots,
         slot_tokens=settings.max_context + drafter_depth + 1,  # drafts write KV entries past the committed length
         enabled=enabled,
-        prefill_chunk=settings.prefill_chunk,
+        max_num_batched_tokens=settings.max_num_batched_tokens,
         ram_bytes=int((settings.prefix_cache_gib or 0) * 2**30) if can_offload else 0,
         kv_cache_tokens=settings.kv_cache_tokens,
         max_drafts=max_drafts,

@@ -171,7 +171,7 @@ class Engine:
         self.prefills = PrefillTracker(self.scheduler.running)
         self.embeddings = ImageEmbeddings(
             settings.embedding_budget_bytes,
-            settings.prefill_chunk,
+            settings.max_num_batched_tokens,
             self.scheduler.list_requests,
             keeps_unused=settings.enable_prefix_caching,
         )
@@ -265,7 +265,7 @@ class Engine:
             cache.transfers, self.disk_tier, settings.transfer_time_share, self.scheduler.ready
         )
         self._prefill = PrefillPlanner(
-            settings.prefill_chunk, target.cuts_anywhere, target.rollback or 0, target.pipeline_stages
+            settings.max_num_batched_tokens, target.cuts_anywhere, target.rollback or 0, target.pipeline_stages
         )
         if self.planner is not None:
             self.planner.change_target(time_pass)

@@ -67,7 +67,7 @@ class ImageEmbeddings:
     def __init__(
         self,
         budget_bytes: int,
-        prefill_chunk: int,
+        max_num_batched_tokens: int,
         list_requests: Callable[[], Iterable[Sequence]],
         *,
         keeps_unused: bool,
@@ -76,7 +76,7 @@ class ImageEmbeddings:
         self.on_encoded: Callable[[], None] = lambda: None
         """A callback for the end of an encoding, which should lead to a call of `advance`. Any thread may call it."""
         self._budget_bytes = budget_bytes
-        self._prefill_chunk = prefill_chunk
+        self._prefill_chunk = max_num_batched_tokens
         self._list_requests = list_requests
         self._keeps_unused = keeps_unused
         self._prefilling: dict[str, Sequence] = {}

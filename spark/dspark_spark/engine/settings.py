@@ -14,7 +14,7 @@ class EngineSettings:
 
     slots: int = 8
     max_context: int = 2048
-    prefill_chunk: int = 256
+    max_num_batched_tokens: int = 256
     audit_rate: float = 1.0
     """The share of drafts, from 0 to 1, for which the verifier repeats the worker's random draw to check it."""
     adaptive_depth: bool = True

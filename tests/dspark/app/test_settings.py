@@ -65,7 +65,7 @@ def test_options_reach_the_verifier():
         VerifierOptions, decoding=DECODING, drafting=DRAFTING, remembering=changed(AnswerMemoryOptions), link=LINK
     )
     settings = verifier_setup.spark_settings(standalone.resolve_model(MODEL, pair_with_chunk(77)), options)
-    assert settings.engine.prefill_chunk == 77
+    assert settings.engine.max_num_batched_tokens == 77
     assert_arrived(settings.engine, MODEL, DECODING)
     assert_arrived(replace(settings, engine=MODEL.engine), MODEL, DECODING, LINK, options, options.remembering)
     assert (settings.prompt_lookup, settings.workers) == (DRAFTING.copy, options.worker_addresses)
@@ -87,7 +87,7 @@ def test_options_reach_the_endpoint():
 
 
 def test_the_engine_has_the_defaults_that_are_served():
-    pair = pair_with_chunk(EngineSettings().prefill_chunk)
+    pair = pair_with_chunk(EngineSettings().max_num_batched_tokens)
     model = standalone.resolve_model(ModelOptions(max_context=EngineSettings().max_context), pair)
     assert verifier_setup.engine_settings(model, DecodingOptions()) == EngineSettings(prefix_cache_gib=0)
 

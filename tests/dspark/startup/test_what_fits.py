@@ -86,7 +86,7 @@ def weightless_server(pair, plan):
         max_context=plan.shape.max_context,
         kv_cache_tokens=plan.shape.kv_cache_tokens,
         prefix_cache_gib=plan.prefix_cache_gib,
-        prefill_chunk=pair.engine.prefill_chunk_tokens(),
+        max_num_batched_tokens=pair.engine.prefill_chunk_tokens(),
     )
 
 

@@ -150,7 +150,7 @@ def test_a_draft_model_with_experts_drafts_in_graphs(gpu, published_gpt_oss):
     folder, chains = published_gpt_oss[0], []
     outline, kind = open_outline(str(folder)), kind_of(str(folder))
     for device in "cpu", "cuda":
-        loading = LoadSettings(device, "fp32", slots=1, length=32, stop_below=0.0)
+        loading = LoadSettings(device, "fp32", slots=1, max_context=32, stop_below=0.0)
         rounds = DraftedRounds(kind.load(folder, outline, loading), kind.read(str(folder), outline.config), loading)
         rounds.open(0, 9)
         chains.append(rounds.draft([(0, 4, GREEDY)])[0].chain.tokens)

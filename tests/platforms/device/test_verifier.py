@@ -85,7 +85,7 @@ def test_sixteen_requests_wait_no_more_often_than_one(gpu, tiny_pair, parts, tem
         replace(parts, model=load(tiny_pair)[0]),
         worker=parts.worker(16, max_slots=16, max_in_flight=16, step_deadline_ms=600_000),
         deadline_ms=600_000,
-        settings=plain_settings(slots=16, max_context=256, prefill_chunk=64),
+        settings=plain_settings(slots=16, max_context=256, max_num_batched_tokens=64),
     )
     for first in range(16):
         rig.ask([first, 1, 2], temperature=temperature, seed=first, max_tokens=99)

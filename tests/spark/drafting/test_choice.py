@@ -29,7 +29,7 @@ class Served:
     def __init__(self, parts, link_ms=0, **settings):
         self.parts, self.link_ms, self.is_ready, self.is_away, self.wires = parts, link_ms, False, False, {}
         pool = DraftPool([], CLOCK.now_ns, DrafterChoice(has_local=True, in_passes=False))
-        sizes = plain_settings(slots=4, max_context=LENGTH, prefill_chunk=32, **settings)
+        sizes = plain_settings(slots=4, max_context=LENGTH, max_num_batched_tokens=32, **settings)
         self.core = Engine(parts.model, parts.tokenizer, sizes, parts.drafter, pool, lambda rows: 0.01)
         self.rig = PoolRig(parts, EngineRunner(self.core, ServerMetrics(parts.drafter.depth)), None)
         self.machines = MemberSync(pool, self, [], self.joined, self.member_at)

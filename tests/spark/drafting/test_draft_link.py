@@ -495,7 +495,7 @@ def test_fewer_rounds_in_flight_than_requests(parts: Parts) -> None:
 
 def test_more_requests_than_one_step_frame_holds(parts: Parts) -> None:
     count = 35  # a STEP has at most 32 items
-    settings = plain_settings(slots=count, max_context=64, prefill_chunk=256)
+    settings = plain_settings(slots=count, max_context=64, max_num_batched_tokens=256)
     worker = parts.worker(slots=count, max_slots=count, max_in_flight=count)
     rig = build_rig(parts, worker=worker, settings=settings)
     readers = [rig.ask([i, i + 1, i + 2], max_tokens=8) for i in range(count)]

@@ -45,7 +45,7 @@ def test_requests_are_shared_out_and_stay_where_they_are(parts: Parts, undisturb
 
 def test_shares_follow_capacity(parts: Parts) -> None:
     workers = [parts.worker(slots=n, max_slots=n, step_deadline_ms=600_000) for n in (2, 6)]
-    settings = plain_settings(slots=8, max_context=LENGTH, prefill_chunk=64)
+    settings = plain_settings(slots=8, max_context=LENGTH, max_num_batched_tokens=64)
     rig = build_pool_rig(parts, workers, settings=settings)
     readers = start(rig, 8, max_tokens=20)
     assert rig.leases() == [2, 6]

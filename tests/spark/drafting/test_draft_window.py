@@ -56,7 +56,9 @@ def in_whole_blocks(token_count):
 def build_server(parts, window=WINDOW, worker_limit=None, slots=2, files=None, **hello):
     """Return an engine with a prefix cache, and a worker whose slots hold `worker_limit` positions or one window."""
     parts = replace(parts, drafter=replace(parts.drafter, config=with_draft_window(parts.drafter.config, window)))
-    settings = plain_settings(slots, MAX_CONTEXT, prefill_chunk=96, enable_prefix_caching=True, prefix_cache_gib=0.1)
+    settings = plain_settings(
+        slots, MAX_CONTEXT, max_num_batched_tokens=96, enable_prefix_caching=True, prefix_cache_gib=0.1
+    )
     worker = parts.worker(slots, worker_limit or window or MAX_CONTEXT, step_deadline_ms=PATIENT_DEADLINE_MS, **hello)
     return build_rig(parts, worker=worker, settings=settings, files=files)
 
@@ -337,7 +339,7 @@ def test_the_window_is_the_drafter_s_own_unless_one_is_given(sibling_pair, packe
     def slot_length(pair, draft_reach):
         settings = WorkerSettings("", str(pair.target), pair.drafter, max_context=max_context, draft_reach=draft_reach)
         *_, loading = find_drafter(settings)
-        return loading.length
+        return loading.max_context
 
     assert slot_length(sibling_pair, None) == draft_model_default
     assert slot_length(sibling_pair, NO_WINDOW) == max_context

@@ -50,7 +50,7 @@ def test_rounds_without_the_worker_leave_no_gap(rig: Rig, monkeypatch: pytest.Mo
 @pytest.mark.parametrize("last_chunk", [1, 3])
 def test_a_short_last_chunk_of_a_prompt_leaves_no_gap(rig: Rig, monkeypatch, last_chunk: int) -> None:
     seen = watch(rig, monkeypatch)
-    rig.answer(range(rig.engine.settings.prefill_chunk + last_chunk), max_tokens=4)
+    rig.answer(range(rig.engine.settings.max_num_batched_tokens + last_chunk), max_tokens=4)
     assert seen[0][0] == seen[0][1]
 
 

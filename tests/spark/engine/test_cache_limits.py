@@ -15,7 +15,9 @@ PROMPTS = [[5 + number] * 20 for number in range(4)]
 
 
 def make_rig(parts, limits=NO_LIMITS):
-    return build_rig(parts, settings=plain_settings(slots=4, max_context=96, prefill_chunk=32, cache_limits=limits))
+    return build_rig(
+        parts, settings=plain_settings(slots=4, max_context=96, max_num_batched_tokens=32, cache_limits=limits)
+    )
 
 
 def change_limits(rig, limits):

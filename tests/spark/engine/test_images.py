@@ -48,7 +48,7 @@ def steps_do_not_wait(monkeypatch):
 
 
 def test_every_segment_has_all_spans_also_with_drafts():
-    server = ImageServer(prefill_chunk=32)
+    server = ImageServer(max_num_batched_tokens=32)
     prompt = [*words(40), server.encoder.image("a", (5, 3), (2, 6)), *words(50)]
     plain = server.answer(prompt, max_tokens=20)
     drafted = server.answer(prompt, max_tokens=20, prediction=tuple(plain.ids))
@@ -199,7 +199,7 @@ def test_an_abort_cancels_the_encoding_once_nobody_waits_for_it():
 @pytest.mark.parametrize("budget_images", [0, 3])
 def test_embeddings_stay_within_their_budget_but_for_one_chunk(budget_images):
     image_bytes = 100 * ROW_BYTES
-    server = ImageServer(slots=4, prefill_chunk=32, embedding_budget_bytes=budget_images * image_bytes)
+    server = ImageServer(slots=4, max_num_batched_tokens=32, embedding_budget_bytes=budget_images * image_bytes)
     prompts = [[server.encoder.image((request, index), (10, 10)) for index in range(5)] for request in range(4)]
     readers = [server.ask(prompt) for prompt in prompts]
     peak_bytes = 0
@@ -214,7 +214,7 @@ def test_embeddings_stay_within_their_budget_but_for_one_chunk(budget_images):
 
 
 def test_a_prompt_with_many_images_does_not_occupy_the_encoder():
-    server = slow_server(prefill_chunk=32)
+    server = slow_server(max_num_batched_tokens=32)
     server.ask([server.encoder.image(index, (10, 10)) for index in range(9)])
     single = server.encoder.image("single", (10, 10))
     server.turns(3)
@@ -236,7 +236,7 @@ def test_a_preempted_request_encodes_again_what_it_has_lost(rollback):
 
 @pytest.mark.parametrize("rollback", [None, 24], ids=["dense", "recurrent"])
 def test_a_request_with_an_image_resumes_after_the_tokens_of_another_replica(rollback):
-    server = ImageServer(rollback=rollback, prefill_chunk=32)
+    server = ImageServer(rollback=rollback, max_num_batched_tokens=32)
     prompt = [*words(9), server.encoder.image("a", (9, 9)), *words(5)]
     expected = ImageServer(rollback=rollback).answer(prompt, max_tokens=60).ids
     for count in (40, 1, 59):  # the later ones find their tokens in the prefix cache
@@ -248,7 +248,7 @@ def test_a_request_with_an_image_resumes_after_the_tokens_of_another_replica(rol
 
 
 def test_a_span_is_computed_whole_also_if_it_exceeds_the_chunk():
-    server = ImageServer(needs_whole_spans=True, rollback=None, prefill_chunk=32)
+    server = ImageServer(needs_whole_spans=True, rollback=None, max_num_batched_tokens=32)
     server.answer([*words(39), server.encoder.image("a", (10, 10), (3, 3)), *words(40)], max_tokens=1)
     assert chunk_ends(server) == [32, 40, 140, 172, 191]
 
@@ -259,7 +259,7 @@ def test_a_span_is_computed_whole_also_if_it_exceeds_the_chunk():
 @pytest.mark.parametrize("is_slow", [False, True])
 def test_fixed_cuts_do_not_depend_on_the_encoder(needs_whole_spans, expected, is_slow):
     encoder = ScriptedEncoder(hidden_size=1, is_slow=is_slow)
-    options = {"needs_whole_spans": needs_whole_spans, "cuts_anywhere": False, "prefill_chunk": 32}
+    options = {"needs_whole_spans": needs_whole_spans, "cuts_anywhere": False, "max_num_batched_tokens": 32}
     server = ImageServer(encoder=encoder, rollback=None, **options)
     prompt = [*words(39), encoder.image("a", (10, 10)), encoder.image("b", (3, 3)), *words(39)]
     finish_with_slow_encoder(server, server.ask(prompt, max_tokens=1))

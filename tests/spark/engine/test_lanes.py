@@ -257,7 +257,9 @@ def test_a_long_prompt_beside_others_gives_the_same_text(rig: Rig, parts: Parts)
 
 @pytest.mark.parametrize("groups", [1, 2])
 def test_request_groups_do_not_change_the_text(parts: Parts, groups: int) -> None:
-    rig = build_rig(parts, settings=plain_settings(slots=4, max_context=256, prefill_chunk=32, request_groups=groups))
+    rig = build_rig(
+        parts, settings=plain_settings(slots=4, max_context=256, max_num_batched_tokens=32, request_groups=groups)
+    )
     readers = [ask(rig, "auto", seed=seed) for seed in range(4)]
     rig.finish(*readers)
     for seed, reader in enumerate(readers):

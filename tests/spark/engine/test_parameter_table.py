@@ -75,7 +75,7 @@ compiler_of = cache(guidance.GrammarCompiler)
 
 def generate(parts, name, lane, count, speculate):
     """Prompts and readers. The prompts share a prefix, so most start from the cache."""
-    settings = plain_settings(slots=4, max_context=LENGTH, prefill_chunk=32, enable_prefix_caching=True)
+    settings = plain_settings(slots=4, max_context=LENGTH, max_num_batched_tokens=32, enable_prefix_caching=True)
     rig = build_rig(parts, settings=settings, deadline_ms=600_000)
     params = {"temperature": 0.0 if lane == "greedy" else 0.9, "max_tokens": TOKENS, **PARAMETERS[name]}
     if "grammar" in params:

@@ -16,7 +16,7 @@ PROMPT = list(range(1, 101))
 
 @pytest.fixture
 def rig(parts):
-    settings = plain_settings(slots=1, max_context=LENGTH, prefill_chunk=32, enable_prefix_caching=True)
+    settings = plain_settings(slots=1, max_context=LENGTH, max_num_batched_tokens=32, enable_prefix_caching=True)
     return build_rig(parts, settings=settings, deadline_ms=600_000)
 
 

@@ -22,7 +22,7 @@ LONG = text(0, 100)
 
 
 def rig_of(parts, **changes):
-    settings = plain_settings(slots=4, max_context=LENGTH, prefill_chunk=32, enable_prefix_caching=True)
+    settings = plain_settings(slots=4, max_context=LENGTH, max_num_batched_tokens=32, enable_prefix_caching=True)
     rig = build_rig(parts, settings=replace(settings, **changes), deadline_ms=600_000)
     rig.answer([1], max_tokens=3)  # the link is up behind this
     return rig

@@ -45,7 +45,7 @@ class CheckpointPolicy:
     eos_ids: frozenset[int]
     reasoning_end_ids: list[int]
     """The tokens of `REASONING_END`. They are looked for only if there is exactly one."""
-    prefill_chunk: int
+    max_num_batched_tokens: int
     stride_tokens: int
     min_gain_tokens: int
     """The prefill tokens that a state must spare a later prompt, to be worth saving where two prompts branch."""
@@ -89,10 +89,10 @@ class CheckpointPolicy:
         if not self.can_save_states:
             return set()
         spares = set()
-        earliest = hit_tokens + SPARE_GAP_STRIDES * self.prefill_chunk
-        distance = LONG_MESSAGE_STRIDES * self.prefill_chunk
+        earliest = hit_tokens + SPARE_GAP_STRIDES * self.max_num_batched_tokens
+        distance = LONG_MESSAGE_STRIDES * self.max_num_batched_tokens
         while prompt_length - distance > earliest:
-            position = round_down(prompt_length - distance, math.lcm(BLOCK, self.prefill_chunk))
+            position = round_down(prompt_length - distance, math.lcm(BLOCK, self.max_num_batched_tokens))
             if position > hit_tokens:  # an odd chunk size makes the rounding coarse
                 spares.add(position)
             distance *= 2

@@ -16,7 +16,7 @@ class CacheConfig:
     slot_tokens: int
     enabled: bool
     """Whether prefixes are reused. If not, the cache only assigns slots."""
-    prefill_chunk: int
+    max_num_batched_tokens: int
     ram_bytes: int = 0
     kv_cache_tokens: int | None = None
     """The maximum number of KV entries in all slots together, or None for no limit."""
@@ -27,7 +27,7 @@ class CacheConfig:
     @property
     def stride_tokens(self) -> int:
         """The unit of the distances in the cache's heuristics, such as those between checkpoints."""
-        return min(self.prefill_chunk, MAX_STRIDE_TOKENS)
+        return min(self.max_num_batched_tokens, MAX_STRIDE_TOKENS)
 
     @property
     def min_gain_tokens(self) -> int:

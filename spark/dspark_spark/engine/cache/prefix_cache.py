@@ -66,7 +66,7 @@ class PrefixCache:
         self.slot_tokens = config.slot_tokens
         self.pool = KVPool(model, self.kv_cache, config.slots, config.kv_cache_tokens)
         self.transfers = TransferQueue(model, self.kv_cache, self.pool, config.piece_tokens)
-        self.hit_alignment = BLOCK if self._cuts_anywhere else math.lcm(BLOCK, config.prefill_chunk)
+        self.hit_alignment = BLOCK if self._cuts_anywhere else math.lcm(BLOCK, config.max_num_batched_tokens)
         """The number that hits are multiples of, unless they end with an image. Without `cuts_anywhere`, the rounding
         of KV entries depends on where prefill chunks begin, so a hit must end at a chunk boundary."""
         self.ram_tier = RamTier(

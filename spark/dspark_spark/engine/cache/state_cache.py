@@ -35,7 +35,7 @@ class StateCache(PrefixCache):
         self._policy = CheckpointPolicy(
             eos_ids=frozenset(tokenizer.eos_ids),
             reasoning_end_ids=tokenizer.encode(REASONING_END),
-            prefill_chunk=config.prefill_chunk,
+            max_num_batched_tokens=config.max_num_batched_tokens,
             stride_tokens=config.stride_tokens,
             min_gain_tokens=config.min_gain_tokens,
             cuts_anywhere=self._cuts_anywhere,

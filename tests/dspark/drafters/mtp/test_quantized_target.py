@@ -89,7 +89,7 @@ def test_a_drafter_on_llama_cpp_borrows_matrices_with_their_scales(original, tmp
 )
 def test_the_mtp_heads_drafts_are_accepted(original, tmp_path, formats, library):
     parts = parts_of(quantize(original, tmp_path / "coded", formats, library)[0], shortlist=128)
-    rig = build_rig(parts, settings=plain_settings(slots=2, max_context=256, prefill_chunk=32))
+    rig = build_rig(parts, settings=plain_settings(slots=2, max_context=256, max_num_batched_tokens=32))
     assert rig.answer(PROMPT).ids == rig.answer(PROMPT, speculate=False).ids
     assert rig.total("spec_decode_num_accepted_tokens_total") > 5
 

@@ -140,7 +140,7 @@ def test_a_head_with_streams_fits_no_target_without_them(checkpoint, dense):
 @pytest.mark.slow
 def test_on_torch_drafts_are_accepted_and_rejected_and_the_text_stays(often_right):
     """tests/lab/differential has the packed engine."""
-    settings = plain_settings(slots=2, max_context=256, prefill_chunk=32, audit_rate=1.0)
+    settings = plain_settings(slots=2, max_context=256, max_num_batched_tokens=32, audit_rate=1.0)
     rig = build_rig(parts_of(often_right, "fp32", engine="torch"), settings=settings)
     answer = rig.answer(TOKENS[:50])
     assert answer.ids == rig.answer(TOKENS[:50], speculate=False).ids

@@ -35,7 +35,7 @@ def accepted(rig, prompt, **params):
 @pytest.mark.parametrize("experts", [False, True])
 def test_greedy_and_seeded_texts_stay_and_rows_pass_the_audit(experts, tmp_path):
     parts = parts_of(write_target_with_mtp_head(tmp_path, experts=experts), shortlist=128)
-    rig = build_rig(parts, settings=plain_settings(slots=4, max_context=256, prefill_chunk=32, audit_rate=1.0))
+    rig = build_rig(parts, settings=plain_settings(slots=4, max_context=256, max_num_batched_tokens=32, audit_rate=1.0))
     assert accepted(rig, PROMPT) > 5
     assert accepted(rig, PROMPT, temperature=0.8, seed=3, lane="match") > 5
     rig.finish(*(rig.ask(PROMPT[start:], temperature=0.9) for start in range(3)))
@@ -50,7 +50,7 @@ def test_a_second_turn_drafts_behind_its_cached_prefix(parts, taps, monkeypatch)
     if taps == "lost":  # the engine takes a hit without them, as vLLM does, so the context begins late
         monkeypatch.setattr(KeptContexts, "count_cached_tokens", lambda self, tokens, *_: len(tokens) + 1)
     settings = plain_settings(
-        slots=2, max_context=256, prefill_chunk=32, enable_prefix_caching=True, prefix_cache_gib=0.1
+        slots=2, max_context=256, max_num_batched_tokens=32, enable_prefix_caching=True, prefix_cache_gib=0.1
     )
     rig = build_rig(parts, settings=settings)
     first = rig.answer(PROMPT, speculate=taps == "kept")

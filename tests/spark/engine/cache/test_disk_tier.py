@@ -174,9 +174,9 @@ def test_a_damaged_file_is_a_miss_and_is_written_anew(tmp_path, rollback, kind, 
 
 def test_a_damaged_file_leaves_no_hit_between_two_cuts_of_a_prompt(tmp_path):
     """Where the last bits of a row depend on its chunk, the text could differ from that of a miss."""
-    hit(tmp_path, cuts_anywhere=False, prefill_chunk=512)
+    hit(tmp_path, cuts_anywhere=False, max_num_batched_tokens=512)
     DAMAGE["content"](stored(tmp_path)[1])
-    with serving(tmp_path, cuts_anywhere=False, prefill_chunk=512) as server:
+    with serving(tmp_path, cuts_anywhere=False, max_num_batched_tokens=512) as server:
         assert server.answer(PROMPT).last.cached_tokens == 0
 
 

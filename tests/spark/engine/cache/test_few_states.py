@@ -62,7 +62,7 @@ def stored_states(folder):
 @pytest.mark.parametrize("reasoning", [0, 50])
 @pytest.mark.parametrize(("slots", "states"), [(2, 2), (1, 2 + CONTEXT / STATE_BYTES)], ids=["two slots", "one slot"])
 def test_a_chat_survives_side_requests_with_memory_for_two_states(kind, reasoning, slots, states):
-    server = server_with(states, kind, slots, kv_cache_tokens=CONTEXT, prefill_chunk=2048)
+    server = server_with(states, kind, slots, kv_cache_tokens=CONTEXT, max_num_batched_tokens=2048)
     chat = message(3000) + message(4000)
     take_turn(server, chat)
     for side_requests in (1, 1, 3, 1):
@@ -80,7 +80,7 @@ def test_two_chats_keep_one_state_each(kind):
 
 
 def test_large_prefill_chunks_do_not_make_hits_coarser():
-    server = server_with(4, prefill_chunk=2048)
+    server = server_with(4, max_num_batched_tokens=2048)
     document = message(3000)[:-1]
     assert [take_turn(server, list(document), 20) <= 256 + 16 for _ in range(2)] == [False, True]
 

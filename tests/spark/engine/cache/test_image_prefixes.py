@@ -122,7 +122,7 @@ def test_text_that_spells_the_placeholders_of_an_image_shares_none_of_its_rows(e
 @pytest.mark.parametrize("needs_whole_spans", [False, True])
 @pytest.mark.parametrize("rollback", [None, 24], ids=["dense", "recurrent"])
 def test_with_fixed_cuts_a_hit_is_aligned_and_splits_no_whole_span(encoder, rollback, needs_whole_spans):
-    options = {"cuts_anywhere": False, "prefill_chunk": 64, "needs_whole_spans": needs_whole_spans}
+    options = {"cuts_anywhere": False, "max_num_batched_tokens": 64, "needs_whole_spans": needs_whole_spans}
     with serving(encoder, rollback=rollback, **options) as server:
         prompt = [*SYSTEM, encoder.image("a", (20, 15)), *message(9), *ASSISTANT]
         server.answer(prompt)

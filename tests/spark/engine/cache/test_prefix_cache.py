@@ -52,7 +52,12 @@ class Server:
     def __init__(self, slots, saved=0, cuts_anywhere=True, pool=None):
         self.model, self._saved = Rows(cuts_anywhere), saved
         config = CacheConfig(
-            slots=slots, slot_tokens=1 << 20, enabled=True, prefill_chunk=256, ram_bytes=saved, kv_cache_tokens=pool
+            slots=slots,
+            slot_tokens=1 << 20,
+            enabled=True,
+            max_num_batched_tokens=256,
+            ram_bytes=saved,
+            kv_cache_tokens=pool,
         )
         self.cache = PrefixCache(self.model, config, taps=None)
 

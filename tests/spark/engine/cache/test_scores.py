@@ -88,7 +88,7 @@ def test_a_scored_prompt_hits_the_disk_tier(tmp_path):
 @pytest.mark.parametrize("rollback", [None, 24])
 @pytest.mark.parametrize(("memory", "kv_cache_tokens"), [(1 << 20, None), (200_000, 300), (3000, None)])
 def test_random_traffic_gets_the_logprobs_of_a_cold_computation(rollback, memory, kv_cache_tokens):
-    server = Server(3, memory, rollback, context=200, kv_cache_tokens=kv_cache_tokens, prefill_chunk=32)
+    server = Server(3, memory, rollback, context=200, kv_cache_tokens=kv_cache_tokens, max_num_batched_tokens=32)
     dice = random.Random(memory)
     stems = [words(150) for _ in range(3)]
     asked = []

@@ -244,7 +244,7 @@ def test_any_traffic_gets_its_own_text_and_leaves_the_counts_right(seed):
     sizes = {"context": 400, "kv_cache_tokens": 500} if seed % 2 else {}
     memory, rollback = dice.choice((0, 1500, 4000, 20_000)), dice.choice((0, 3, 24))
     server = Server(
-        dice.randint(1, 4), memory, rollback, seed % 4 > 0, prefill_chunk=32, transfer_piece_tokens=32, **sizes
+        dice.randint(1, 4), memory, rollback, seed % 4 > 0, max_num_batched_tokens=32, transfer_piece_tokens=32, **sizes
     )
     cache, texts, readers = server.engine.core.cache, [[]], []
     for _ in range(40):

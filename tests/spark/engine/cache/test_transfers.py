@@ -163,7 +163,7 @@ def test_any_traffic_keeps_to_its_pool_and_its_pieces(seed):
     sizes = {
         "context": 400,
         "kv_cache_tokens": dice.choice((400, 400, 700)),
-        "prefill_chunk": 32,
+        "max_num_batched_tokens": 32,
         "transfer_piece_tokens": 16,
     }
     server = Server(dice.randint(2, 6), dice.choice((0, 600, 4000, 20_000)), (None, 24, 3)[seed % 3], **sizes)

@@ -67,7 +67,7 @@ def test_the_plan_fills_in_only_what_the_user_leaves_open(
     model = resolved(hollow_moe, kv_cache_dtype="f16", **options)
     setup = LlamaLoadSettings.of(model.pair.engine.options)
     assert (setup.gpu_layers, setup.cpu_experts, setup.micro_batch_tokens) == (layers, cpu_experts, micro_batch)
-    assert verifier_setup.engine_settings(model, DecodingOptions()).prefill_chunk == chunk
+    assert verifier_setup.engine_settings(model, DecodingOptions()).max_num_batched_tokens == chunk
     said = capsys.readouterr().out
     assert warning in said if warning else "warning" not in said
 
