@@ -72,13 +72,7 @@ class CreditWatch:
         while lease.context_end - end > keep or end < taps_start:
             is_bare = opening_end <= end < taps_start or self._reads_only_tokens()
             max_rows = CONTEXT_CHUNK_ROWS_MAX if is_bare else min(self._piece_rows, self.paced_rows_left or PIECE_ROWS)
-            if end < opening_end:
-                section_end = opening_end
-            elif end < taps_start:
-                section_end = taps_start
-            else:
-                section_end = lease.context_end
-            chunk_end = min(end + max_rows, section_end)
+            chunk_end = min(end + max_rows, _section_end(end, opening_end, taps_start, lease.context_end))
             if (self.paced_rows_left == 0 and not is_bare) or not self._channel.can_send_bulk():
                 return False
             try:
@@ -146,3 +140,11 @@ class CreditWatch:
         self._must_end_link = self._granted_rows < negotiated.context_credit_rows
         self._short_of_credit_since_ns = None
         return False
+
+
+def _section_end(position: int, opening_end: int, taps_start: int, context_end: int) -> int:
+    if position < opening_end:
+        return opening_end
+    if position < taps_start:
+        return taps_start
+    return context_end
