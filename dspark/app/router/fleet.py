@@ -110,7 +110,7 @@ class ReplicaFleet:
         return {replica.backend_id: self._links[replica.url] for replica in up_replicas}
 
     def describe(self) -> RouterStatus:
-        """Return the state and open requests of each backend, and the queue's length. The JSON calls backends `seats`."""
+        """Return each backend's state and open requests, and the queue's length. The JSON calls backends `seats`."""
         backends: dict[int, BackendStatus] = {}
         for replica in self.scheduler.replicas.values():  # a draining replica and its replacement may share an id
             empty_status = BackendStatus(seat=replica.backend_id, is_up=False, open_requests=0)

@@ -46,7 +46,7 @@ class ResolvedModel:
     """The target's layers on GPUs, or None if its engine cannot divide them."""
     draft_gpu_layers: GpuLayers | None
     image_encoder: ImageEncoder = field(default_factory=NoImageEncoder)
-    initial_limits: CacheLimits = NO_LIMITS
+    cache_limits: CacheLimits = NO_LIMITS
     """The cache limits until other machines join, if `shape` and `prefix_cache_gib` were enlarged for them."""
 
     @property
@@ -65,7 +65,7 @@ class ResolvedModel:
     @property
     def planned(self) -> CacheLimits:
         """The cache sizes that fit the memory at the start."""
-        return CacheLimits(*map(min, self.initial_limits, self.largest, strict=True))
+        return CacheLimits(*map(min, self.cache_limits, self.largest, strict=True))
 
     @property
     def cache_sizes(self) -> CacheSizes:
@@ -214,7 +214,7 @@ def _allow_growth(model: ResolvedModel, worker_count: int, options: ModelOptions
         model,
         shape=shape,
         prefix_cache_gib=max(model.prefix_cache_gib, plan.prefix_cache_gib),
-        initial_limits=planned_limits,
+        cache_limits=planned_limits,
     )
 
 

@@ -283,7 +283,7 @@ def engine_settings(model: ResolvedModel, decoding: DecodingOptions) -> EngineSe
         max_num_batched_tokens=model.pair.engine.prefill_chunk_tokens(),
         kv_cache_tokens=model.kv_cache_tokens,
         prefix_cache_gib=model.prefix_cache_gib,
-        cache_limits=model.initial_limits,
+        cache_limits=model.cache_limits,
         enable_prefix_caching=model.requested.enable_prefix_caching,
         audit_rate=decoding.audit_rate,
         adaptive_depth=decoding.adaptive_depth,

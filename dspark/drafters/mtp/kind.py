@@ -82,9 +82,8 @@ class MtpSpec:
         """Do nothing, because a verifier needs only the head's digest."""
 
     def required_tensors(self, target: TargetOutline) -> RequiredTensors:
-        return required_tensors_of(
-            _find_head(self.location.as_posix(), partial_download=not target.digest_whole_files), target
-        )
+        head = _find_head(self.location.as_posix(), partial_download=not target.digest_whole_files)
+        return required_tensors_of(head, target)
 
     def compatibility(self, target: TargetOutline, tokenizer_hash: bytes) -> Compatibility:
         """Return the identity for the handshake. It lists all tokens, even if the worker computes fewer logits."""
@@ -134,15 +133,9 @@ def load(location: Path, target: TargetOutline, loading: LoadSettings) -> Drafte
     head_network = network.load(head.config, with_shared_matrices(head, target), loading.options, capacity)
     stop_below = STOP_BELOW if loading.stop_below is None else loading.stop_below
     logit_cost = estimate_logit_cost(head.config, target.config.layers, DEFAULT_DEPTH)
+    kv_cache_tokens = loading.kv_cache_tokens
     return MtpDrafter(
-        head_network,
-        head.config,
-        loading.slots,
-        capacity,
-        stop_below,
-        loading.shortlist,
-        loading.kv_cache_tokens,
-        logit_cost,
+        head_network, head.config, loading.slots, capacity, stop_below, loading.shortlist, kv_cache_tokens, logit_cost
     )
 
 

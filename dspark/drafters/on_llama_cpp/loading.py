@@ -150,9 +150,8 @@ def load(graph: LlamaDrafterGraph, target: TargetOutline, loading: LoadSettings)
         # Otherwise the prefill of Gemma 4 E2B or E4B would run all layers instead of half of them.
         target_context.taps_only_outputs = True
         return LlamaAssistantDrafter(context, beside, graph.vocab_size, stop_below)
-    kv_cells = (
-        min(slots * loading.max_context, loading.kv_cache_tokens or slots * loading.max_context) + slots * _SPARE_CELLS
-    )
+    all_slots_tokens = slots * loading.max_context
+    kv_cells = min(all_slots_tokens, loading.kv_cache_tokens or all_slots_tokens) + slots * _SPARE_CELLS
     if not graph.in_passes:
         is_causal = bool(graph.metadata("attention.causal", False))
         context = library.DraftContext(

@@ -57,8 +57,8 @@ class FilteredPeer:
         return self._filter_outgoing(self.inner.expire(now_ns))
 
     def leaked_resources(self) -> dict[str, int]:
-        held: dict[str, int] = self.inner.leaked_resources()
-        return held
+        leaks: dict[str, int] = self.inner.leaked_resources()
+        return leaks
 
     def _filter_outgoing(self, frames: list[bytes]) -> list[bytes]:
         if self._outgoing is not None:

@@ -139,12 +139,12 @@ class ServerLink(_QueuedLink):
         server: ServerTransport,
         clock: Clock,
         host: MachineHost | None = None,
-        held: Callable[[], dict[str, int]] = dict,
+        list_leaks: Callable[[], dict[str, int]] = dict,
         close: Callable[[], None] = lambda: None,
     ) -> None:
         super().__init__(clock, host)
         self._server = server
-        self._held = held
+        self._list_leaks = list_leaks
         self._close = close
         self.peer: bytes | None = None
         self.peers: set[bytes] = set()
@@ -165,7 +165,7 @@ class ServerLink(_QueuedLink):
         return [bytes(peer_frame.frame) for peer_frame in peer_frames if peer_frame.peer == self.peer]
 
     def leaked_resources(self) -> dict[str, int]:
-        return self._held()
+        return self._list_leaks()
 
     def close(self) -> None:
         """Release the resources of the current case. The server stays open."""

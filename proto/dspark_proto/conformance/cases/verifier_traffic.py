@@ -28,11 +28,8 @@ _BURST_FRAMES = 150
 
 def _expect_same_connection(harness: VerifierHarness, serial: int | None, expected: str = "one connection") -> None:
     """Require that the verifier has sent no other HELLO since the HELLO with this serial number."""
-    if (
-        harness.drafter.is_connection_abandoned
-        or harness.drafter.hello is None
-        or harness.drafter.hello.serial != serial
-    ):
+    hello = harness.drafter.hello
+    if harness.drafter.is_connection_abandoned or hello is None or hello.serial != serial:
         raise CaseFailed(expected, "another HELLO", actual_frame=harness.drafter.hello_frame)
 
 

@@ -234,7 +234,7 @@ async def test_successors_keep_their_names(cluster, machines):
 
 
 @simulated
-async def test_a_successor_ends_in_its_predecessors_seat_and_is_never_without_one(cluster, machines):
+async def test_a_successor_ends_with_its_predecessors_backend_id_and_is_never_without_one(cluster, machines):
     machines[0].free_bytes = 4 * GIB
     await cluster.launch(groups={"main": {"ranks": ["a"], "replicas": 2}})
     cluster.a.backend_history.clear()

@@ -59,7 +59,7 @@ async def test_a_new_host_with_another_protocol_version_stops_no_running_role(cl
 
 
 @simulated
-async def test_keys_that_are_rotated_host_by_host_show_in_status_and_cost_no_seat(cluster):
+async def test_keys_that_are_rotated_host_by_host_show_in_status_and_cost_no_backend(cluster):
     await cluster.launch()
     cluster.a.write_keys("next-key")
     await cluster.until(lambda: "the API keys differ between one and two" in cluster.status_text)
