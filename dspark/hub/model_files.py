@@ -230,7 +230,6 @@ def _first_listed_files(listed: hub_api.CommitListing, patterns: Sequence[str]) 
 
 
 def _first_matching_files(directory: Path, patterns: Sequence[str]) -> list[Path]:
-    """Return the files of the first pattern that matches any."""
     return next(filter(None, (visible_files(directory, pattern) for pattern in patterns)), [])
 
 

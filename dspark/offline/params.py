@@ -33,7 +33,6 @@ class StructuredOutputsParams:
     whitespace_pattern: str | None = None
 
     def to_request_field(self) -> dict[str, Any]:
-        """Return the value of the request's field `structured_outputs`."""
         fields = _given_fields(self)
         if make_schema := getattr(self.json, "model_json_schema", None):
             fields["json"] = make_schema()

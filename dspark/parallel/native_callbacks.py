@@ -34,7 +34,6 @@ class NativeCallback:
 
 
 def address_of(function: Any) -> int:
-    """Return the address of a ctypes function."""
     return ctypes.cast(function, ctypes.c_void_p).value or 0
 
 

@@ -42,7 +42,6 @@ class PublishedModelSizes:
         return int(self.metadata["block_count"] - self.metadata.get("nextn_predict_layers", 0))
 
     def shapes(self) -> Shapes:
-        """Return the shapes of all of the model's tensors."""
         hidden = self.metadata["embedding_length"]
         tensor_shapes: Shapes = {"token_embd.weight": (self.vocab, hidden)}
         if "hyper_connection.count" in self.metadata:

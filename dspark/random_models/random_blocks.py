@@ -46,7 +46,6 @@ class RandomBlocks:
 
 
 def _set_scales(kind: Format, blocks: NDArray[np.uint8], scales: NDArray[np.float32]) -> None:
-    """Set the scales of `blocks` in place."""
     if kind == Format.MXFP4:  # its scale is a biased power of two
         blocks[..., 0] = 127 + np.round(np.log2(scales))
         return

@@ -317,7 +317,6 @@ class CorpusWriter:
         return self._scripts.distinct is not None and number >= self._scripts.distinct
 
     def _first_script_of_prompt(self, number: int) -> int:
-        """Return the number of the first script with the same prompt."""
         return number % self._scripts.distinct if self._scripts.distinct else number
 
     def _begin_script(self, slot: int) -> None:

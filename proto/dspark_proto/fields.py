@@ -76,7 +76,6 @@ class Choice:
 
 
 def enum_field(name: str, members: type[IntEnum]) -> Choice:
-    """Return a field that holds a member of ``members``."""
     return Choice(name, members, {int(member): member for member in members})
 
 

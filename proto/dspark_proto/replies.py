@@ -125,7 +125,6 @@ def finish_reply(slot: VerifierSlot, completion: Completion, terms: Negotiated) 
 
 
 def _layout_and_lease(slot: VerifierSlot) -> tuple[ReplyLayout, Lease]:
-    """Return the layout and the lease of a slot that awaits a reply."""
     lease = slot.lease
     assert lease is not None
     assert lease.layout is not None

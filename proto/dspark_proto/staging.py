@@ -124,7 +124,6 @@ class Staging:
         self.leases: Final = tuple(Lease(storage[start : start + block_bytes]) for start in starts)
 
     def count(self, state: LeaseState) -> int:
-        """Count the blocks in ``state``."""
         return sum([lease.state is state for lease in self.leases])
 
     def has_free(self, wanted: int) -> bool:

@@ -84,7 +84,6 @@ def identify(client: ChatClient, card: Card, typed_target: str | None = None) ->
 
 
 def read_saved(record: ChatFileRecord) -> ChatModel:
-    """Return the model of a saved conversation."""
     # Release 0.7.0 stored a target as it was typed, which may be a name that only a server knew.
     if record.target and is_resolved(record.target):
         resolved = _resolve(record.target)

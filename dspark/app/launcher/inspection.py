@@ -316,7 +316,6 @@ def _bytes_on_gpu(directory: Path) -> int:
 
 
 def _inspect_drafters(questions: Facts) -> dict[str, Facts]:
-    """Return the facts of each drafter by its name."""
     facts_by_name = {name: _facts_or_error(_inspect_drafter, name, questions) for name in questions["drafters"]}
     if not questions.get("chooses"):
         return facts_by_name

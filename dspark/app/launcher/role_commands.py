@@ -278,7 +278,6 @@ class ClusterLayout:
         return flags
 
     def _speculative_config(self, group: ServiceSpec) -> dict[str, object]:
-        """Return the fields of a group's --speculative-config."""
         if group.uses_prompt_lookup:
             return group.speculative
         if not group.pools:

@@ -103,7 +103,6 @@ def inherit_ports(successor: ReplicaRunner, layout: ClusterLayout) -> None:
 
 
 def _list_processes(runners: Sequence[ReplicaRunner], host: str) -> dict[str, list[int]]:
-    """Return the process ids of each replica on a host."""
     pids = {}
     for runner in runners:
         record: dict[str, Any] = runner.record()

@@ -88,7 +88,6 @@ class ModelCards:
         return last_load.answers.get(path)
 
     def describe(self, model: OfferedModel) -> dict[str, object]:
-        """Return a model's card."""
         pooled = self._pool.models.get(model.name) or PooledModel(model)
         server = pooled.ready_server
         # A language model's file may have been replaced by an embedding model, or the reverse. Clients choose their

@@ -40,7 +40,6 @@ def complete_model(incomplete: str) -> list[str]:
 
 
 def validate_device(value: str) -> str:
-    """Validate the value of --device, and return it."""
     if value != "cpu" and not value.startswith("cuda"):
         raise typer.BadParameter("use 'cpu' or 'cuda'")
     return value

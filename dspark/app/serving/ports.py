@@ -45,7 +45,6 @@ def allow_restart(sockets: list[socket.socket]) -> None:
 
 
 def bound_port(sockets: list[socket.socket]) -> int:
-    """Return the port to which these sockets are bound."""
     return int(sockets[0].getsockname()[1])
 
 

@@ -175,7 +175,6 @@ class ModelDrafter(ModelSlots):
             yield index, self._make_output(chain, rows[index][0]) if index < len(rows) else None
 
     def _compute_logits(self, chains: Sequence[DraftChain]) -> Logits:
-        """Return one row of logits for each chain."""
         # Once sampling has begun, skipping a pass would make the reply's timing depend on the drawn token.
         if self.guesses_drafts and len(chains) == 1 and not chains[0].work_is_fixed:
             return self._compute_with_guess(chains[0])[None]

@@ -191,7 +191,6 @@ def _modernize(schema: dict[str, Any]) -> dict[str, Any]:
 
 
 def values_of(parts: Iterable[SchemaConstraint], keyword: str) -> list[Any]:
-    """Return the value of `keyword` in each part that has it."""
     return [part.keywords[keyword] for part in parts if keyword in part.keywords]
 
 

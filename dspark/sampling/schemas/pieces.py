@@ -34,7 +34,6 @@ def as_lark(pieces: Pieces, special: Mapping[str, int]) -> str:
 
 
 def split_before_special_token(text: str, special: Collection[str]) -> tuple[str, str]:
-    """Split `text` before its first special token."""
     plain_text = split_by_tokens(text, special)[0]
     return plain_text, text[len(plain_text) :]
 

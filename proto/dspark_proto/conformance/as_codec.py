@@ -47,7 +47,6 @@ class CodecHarness(CaseHarness):
         self._codec = codec
 
     def expect_refused(self, frame: Buffer, *codes: ErrorCode) -> None:
-        """Require that the codec refuses ``frame`` with one of ``codes``."""
         answer = self._decode(bytes(frame))
         if answer.code not in codes:
             expected_codes = " or ".join(code.name for code in codes)

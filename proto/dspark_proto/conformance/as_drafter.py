@@ -507,7 +507,6 @@ class VerifierHarness(CaseHarness):
         return ValidReply(item, row.message, bodies, completion.message, bytes(frames[0]), bytes(frames[1]))
 
     def answer(self, item: StepItem) -> ValidReply:
-        """Send a valid reply."""
         reply = self.build_reply(item)
         self.wire.send(*reply.frames)
         return reply
@@ -599,7 +598,6 @@ class VerifierHarness(CaseHarness):
                 self.wire.send_message(Ping(self.drafter.epoch, nonce))
 
     def await_pong(self, nonce: int) -> Pong:
-        """Wait for the PONG with this nonce."""
         for _ in self.wire.until_timeout("a PONG"):
             message = self.drafter.receive_frame(what="a PONG").message
             if isinstance(message, Pong) and message.nonce == nonce:

@@ -90,12 +90,10 @@ class EditableReply:
 
 
 def layout_of(row: Row, vocab_size: int) -> ReplyLayout:
-    """Return the layout of the reply that this ROW belongs to."""
     return ReplyLayout(row.depth, row.support, vocab_size, row.representation is Representation.TOKENS)
 
 
 def editable_copy(reply: ValidReply, vocab_size: int) -> EditableReply:
-    """Return an editable copy of a valid reply."""
     layout = layout_of(reply.row, vocab_size)
     return EditableReply(bytearray(b"".join(reply.bodies)), layout, vocab_size)
 

@@ -129,6 +129,5 @@ def examples() -> dict[str, Example]:
 
 
 def example_frame(name: str) -> bytes:
-    """Encode the example of this name."""
     message, key, bodies = examples()[name]
     return bytes(encode_frame(message, key, bodies))

@@ -87,7 +87,6 @@ def patch_prefix(frame: Buffer, field: str, value: int | bytes, *, fix_crc: bool
 
 
 def prefix_field(frame: Buffer, field: str) -> int:
-    """Read a field of the prefix."""
     offset, size = OFFSETS[field]
     return int.from_bytes(bytes(frame[offset : offset + size]), "little")
 

@@ -31,7 +31,6 @@ class LockstepServer:
         self.clients: list[LockstepClient] = []
 
     def connect(self) -> LockstepClient:
-        """Create a client that is connected to this server."""
         self.clients.append(LockstepClient(self))
         return self.clients[-1]
 

@@ -167,7 +167,6 @@ def reach(testee: Testee) -> None:
 
 
 def run_codec(codec: Codec, cases: Iterable[Case], transport: str = "none") -> list[CaseResult]:
-    """Run the codec cases."""
     return [_run_without_connection(case, CodecHarness(codec), transport) for case in cases if case.role is Role.CODEC]
 
 

@@ -65,7 +65,6 @@ class SelfTest:
 
 
 def reference_factory(role: Role, facts: Facts) -> MachineFactory:
-    """Return a factory of reference peers with this role and these facts."""
     if role is Role.DRAFTER:
         return lambda: ReferenceDrafter(drafter_parameters(facts))
     return lambda: ReferenceVerifier(verifier_parameters(facts))

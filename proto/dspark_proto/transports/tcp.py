@@ -381,7 +381,6 @@ class _Peer:
 
 
 def _explain_end(stream: Stream, scheme: str, *, is_server: bool) -> str:
-    """Return why a stream has closed."""
     if scheme == PLAIN_TCP and stream.handshake_error is not None:
         return explain_secret_tls(stream.handshake_error, is_server=is_server)
     return stream.trouble or _CLOSED_MESSAGE

@@ -121,7 +121,6 @@ class VerifierRounds:
             return [self._end_round(slot, error)]
 
     def deadlines_ns(self) -> list[int]:
-        """Return the deadlines of the unresolved rounds."""
         return [slot.deadline_ns for slot in self._table.slots if slot.state is SlotState.AWAITING]
 
     def expire(self, now_ns: int) -> list[VerifierEvent]:

@@ -342,7 +342,6 @@ class KeptContexts:
 
 
 def _block_key(salt: Hashable, index: int, block_hash: bytes) -> Hashable:
-    """Return the store's key for block `index` of a text."""
     return limit_salt(salt, (index + 1) * BLOCK), block_hash
 
 

@@ -200,7 +200,6 @@ class ComputeSupervisor:
     # Changing the layout.
 
     def _load(self, layout: Layout | None) -> None:
-        """Execute a `LoadStep`."""
         if layout is not None:  # keep a working target if its weights can no longer be loaded
             kept_files.check(self._verifier.model.pair.engine.source.path)
         limits = self._planner.limit_caches(layout)

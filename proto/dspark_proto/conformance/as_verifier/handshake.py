@@ -36,7 +36,6 @@ class HarnessHandshake:
         return replace(hello_message(self.parameters(), self.serial), **changes)
 
     def parameters(self) -> HelloParameters:
-        """Return the harness's handshake parameters."""
         return self.facts.parameters(self._wire.epoch)
 
     def send_hello(self, hello: Hello | bytes, encode: Callable[[Hello], Buffer] = encode_frame) -> Accept | Reject:

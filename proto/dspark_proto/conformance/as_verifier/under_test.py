@@ -84,7 +84,6 @@ class DrafterHarness(CaseHarness):
         self.slots[slot].context_end += rows
 
     def send_step(self, *items: StepItem) -> bytes:
-        """Send a STEP, and return its frame."""
         frame = self.make.step_frame(*items)
         self.wire.send(frame)
         for item in items:

@@ -44,7 +44,6 @@ class _PendingAccept:
         return self.authentication.sealed(self.accept, self.hello, self.nonce)
 
     def with_auth(self, auth: bytes) -> Accept:
-        """Return the ACCEPT with ``auth`` as its proof."""
         return replace(self.accept, auth=auth)
 
 

@@ -26,12 +26,10 @@ E = ErrorCode
 
 
 def _wrong_completion(reply: ValidReply) -> bytes:
-    """Encode the reply's COMPLETION with a wrong checksum."""
     return reply.with_completion(reply_checksum=bytes(8))
 
 
 def _error_about(reply: ValidReply, code: ErrorCode, scope: Scope) -> Buffer:
-    """Encode an ERROR about the reply's round."""
     return encode_frame(ErrorMessage(code, scope, reply.item.session, "STEP"), reply.key)
 
 

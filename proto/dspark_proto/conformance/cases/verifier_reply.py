@@ -69,7 +69,6 @@ def _set_third_entry(block: EditableReply, row: int, token_id: int, q_bits: int)
 
 
 def _add_zero_entry(block: EditableReply, row: int) -> None:
-    """Add a third entry with probability 0."""
     _set_third_entry(block, row, block.id(row, 1) + 1, 0)
     block.set_entry_count(row, 3)
 

@@ -205,7 +205,6 @@ _EARLY_CHECKS: tuple[tuple[str, ErrorCode, Callable[[bytes], bool]], ...] = (
 
 
 def _check_magic_first(decode: Decode, frame: bytes) -> CodecAnswer:
-    """Check the magic bytes before the frame's length."""
     return CodecAnswer(ErrorCode.BAD_MAGIC) if frame[:1] and frame[:1] != b"D" else decode(frame)
 
 

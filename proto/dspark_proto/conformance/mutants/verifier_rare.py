@@ -376,7 +376,6 @@ def _disconnect_on_reject(peer: FilteredPeer, frame: Frame) -> bytes | None:
 
 
 def _answer_late_challenge(peer: FilteredPeer, frame: Frame) -> None:
-    """Answer a CHALLENGE on an established connection."""
     hello = peer.inner.connection._handshake.hello
     if peer.inner.connection.state is VerifierState.ACTIVE and isinstance(hello, Hello):
         fake_auth = bytes(AUTH_NONCE_BYTES + AUTH_PROOF_BYTES)

@@ -64,7 +64,6 @@ class StateCache(PrefixCache):
             self.index.attach_state(text, CachedState(end, slot, taps=sequence.last_taps), expects_hit=True)
 
     def _find_longest_hit(self, sequence: Sequence, text: CachedText, matches: Matches) -> PrefixHit:
-        """Return the longest hit that ends at a state."""
         max_hit = sequence.max_hit_tokens
         candidates = [  # each is a source text and one of its states
             (cached_text, state)
