@@ -124,7 +124,7 @@ class MockEngineRequests:
             self._commit(request, proposals.get(request.lease.slot))
         return True
 
-    def leaked_resources(self) -> dict[str, int]:
+    def held(self) -> dict[str, int]:
         """Count the leaked reply buffers: the staging blocks that are taken, but belong to no round in flight."""
         staging = self.link._connection.staging
         taken = 0 if staging is None else sum(lease.state.value != "free" for lease in staging.leases)
@@ -238,9 +238,9 @@ class LinkMachine:
         self._sent = []
         return sent
 
-    def leaked_resources(self) -> dict[str, int]:
+    def held(self) -> dict[str, int]:
         """Return the resources that the link holds outside a round."""
-        return {} if self._requests is None else self._requests.leaked_resources()
+        return {} if self._requests is None else self._requests.held()
 
     def end(self) -> None:
         self._stopped = True

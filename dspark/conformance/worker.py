@@ -52,7 +52,7 @@ class WorkerStateMachine:
         self._worker.expire(now_ns)
         return self._take_sent_frames()
 
-    def leaked_resources(self) -> dict[str, int]:
+    def held(self) -> dict[str, int]:
         """Return nothing, since the harness finds a worker's leaks with a STATS message."""
         return {}
 

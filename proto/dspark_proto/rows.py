@@ -65,7 +65,7 @@ class ReplyLayout:
     ids_offset: int = field(init=False, repr=False, compare=False)
     q_offset: int = field(init=False, repr=False, compare=False)
     total_bytes: int = field(init=False, repr=False, compare=False)
-    default_confidences: tuple[int, ...] = field(init=False, repr=False, compare=False)
+    certain: tuple[int, ...] = field(init=False, repr=False, compare=False)  # the confidences if none are given
 
     def __post_init__(self) -> None:
         width = self.support or self.vocab_size
@@ -82,7 +82,7 @@ class ReplyLayout:
             ("ids_offset", ids_offset),
             ("q_offset", q_offset),
             ("total_bytes", q_offset + self.depth * q_row_bytes),
-            ("default_confidences", (CONFIDENCE_MAX,) * self.depth),
+            ("certain", (CONFIDENCE_MAX,) * self.depth),
         ):
             object.__setattr__(self, name, value)
 
@@ -141,7 +141,7 @@ def checked_arrays(
     if layout.tokens_only:
         _check_implied(tokens, ids_view, q_view)
         ids_view = q_view = ids_view[:0]
-    columns = (tokens, entries, layout.default_confidences if confidences is None else confidences)
+    columns = (tokens, entries, layout.certain if confidences is None else confidences)
     _check_sizes(layout, len(ids_view), len(q_view), columns)
     return ids_view, q_view, columns
 

@@ -216,7 +216,8 @@ class Machine:
         self.peer.expire(now_ns / 1e9)
         return []
 
-    def leaked_resources(self) -> dict[str, int]:
+    def held(self) -> dict[str, int]:
+        # Users' machines for `InProcess` have this method too, so its name is promised.
         return {"slots": sum(slot.session is not None for slot in self.peer.slots)}
 
 

@@ -144,7 +144,7 @@ class OutputFile:
             self._file.close()
         finally:
             Path(new_name).unlink(missing_ok=True)
-        self._file = self._open(real_path)  # `self.path` may be /dev/stdout, which still refers to the old file
+        self._file = self._open(real_path)  # `self.path` may be a descriptor's link to the old file
 
     @contextmanager
     def _explaining_errors(self) -> Iterator[None]:

@@ -160,23 +160,21 @@ class XmlWriter(RawWriter):
                     if isinstance(option, ScalarShape) and not xml_values.has_multiple_of(option):
                         scalars.append((frame, option, parsed_kinds))
         member = f"{key} {self._grammar.rule(alternatives)}"
+
+        def list_slipped_forms(markup: Pieces) -> list[str]:
+            """Return the rules for the scalars that end by a slip before `markup`."""
+            slipped = self._scalars.slipped
+            return [f"{frame} {text}" for frame, scalar, kinds in scalars for text in slipped(scalar, kinds, markup)]
+
         # Only strings get slips. After any other value, the grammar's mask leads the model to the correct tag.
         if any(scalar.conditions is not None for _, scalar, _ in scalars):
-            before_key = self._list_slipped_forms(scalars, (self._tags.key_start,))
-            before_end = self._list_slipped_forms(scalars, self._tags.closing)
+            before_key = list_slipped_forms((self._tags.key_start,))
+            before_end = list_slipped_forms(self._tags.closing)
             if before_key:
                 before_key_rule = self._grammar.rule(before_key)
                 before_end_rule = self._grammar.rule(before_end) if before_end else ""
                 self._slipped_members[member] = FusedForms(key, before_key_rule, before_end_rule)
         return member
-
-    def _list_slipped_forms(self, scalars: list[tuple[str, ScalarShape, frozenset[str]]], markup: Pieces) -> list[str]:
-        """Return the rules for scalars that end by a slip before `markup`. Each is (opening rule, scalar, kinds)."""
-        return [
-            f"{frame} {text}"
-            for frame, scalar, kinds in scalars
-            for text in self._scalars.slipped(scalar, kinds, markup)
-        ]
 
     def _option_rule(self, option: ScalarShape | ArrayShape | ObjectShape, kinds: frozenset[str]) -> str:
         """Return the rule for a value with its end tag, or "" if all its texts would be parsed as another type."""

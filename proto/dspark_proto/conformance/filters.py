@@ -56,8 +56,8 @@ class FilteredPeer:
     def expire(self, now_ns: int) -> list[bytes]:
         return self._filter_outgoing(self.inner.expire(now_ns))
 
-    def leaked_resources(self) -> dict[str, int]:
-        leaks: dict[str, int] = self.inner.leaked_resources()
+    def held(self) -> dict[str, int]:
+        leaks: dict[str, int] = self.inner.held()
         return leaks
 
     def _filter_outgoing(self, frames: list[bytes]) -> list[bytes]:

@@ -39,7 +39,7 @@ class TesteeLink(Protocol):
     def receive(self, timeout_ms: int) -> bytes | None:
         """Return the next frame, or None if none arrives in time."""
 
-    def leaked_resources(self) -> dict[str, int]:
+    def held(self) -> dict[str, int]:
         """Return the resources that an in-process testee has leaked, or nothing if it cannot be asked."""
 
     def close(self) -> None:
@@ -123,7 +123,7 @@ class ClientLink(_QueuedLink):
     def receive(self, timeout_ms: int) -> bytes | None:
         return self._wait(timeout_ms, lambda wait: [bytes(frame) for frame in self._client.poll(wait)])
 
-    def leaked_resources(self) -> dict[str, int]:
+    def held(self) -> dict[str, int]:
         """Report nothing, since the harness asks a drafter with STATS."""
         return {}
 
@@ -164,7 +164,7 @@ class ServerLink(_QueuedLink):
             self.peers.update(peer_frame.peer for peer_frame in peer_frames)
         return [bytes(peer_frame.frame) for peer_frame in peer_frames if peer_frame.peer == self.peer]
 
-    def leaked_resources(self) -> dict[str, int]:
+    def held(self) -> dict[str, int]:
         return self._list_leaks()
 
     def close(self) -> None:

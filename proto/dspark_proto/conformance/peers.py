@@ -24,7 +24,7 @@ class PeerMachine(Protocol):
     def expire(self, now_ns: int) -> list[bytes]:
         """Run the timers that are due."""
 
-    def leaked_resources(self) -> dict[str, int]:
+    def held(self) -> dict[str, int]:
         """Count the resources that the peer has leaked, by kind. It may report nothing."""
 
 
@@ -63,9 +63,9 @@ class CrashableMachine:
     def expire(self, now_ns: int) -> list[bytes]:
         return self._call_unless_crashed(lambda: self._machine.expire(now_ns))
 
-    def leaked_resources(self) -> dict[str, int]:
+    def held(self) -> dict[str, int]:
         """Return the resources that the machine holds. A crash is reported as a leak."""
-        return {"crash": 1} if self.crash else self._machine.leaked_resources()
+        return {"crash": 1} if self.crash else self._machine.held()
 
 
 class DrafterHost:
@@ -117,8 +117,8 @@ class VerifierHost:
             return False
         return bool(outgoing)
 
-    def leaked_resources(self) -> dict[str, int]:
-        return self._machine.leaked_resources()
+    def held(self) -> dict[str, int]:
+        return self._machine.held()
 
     def close(self) -> None:
         self._client.close()

@@ -70,7 +70,7 @@ class ReferenceDrafter:
         self.connection.expire(now_ns)
         return frames + [bytes(outgoing) for outgoing in self.connection.frames_to_send()]
 
-    def leaked_resources(self) -> dict[str, int]:
+    def held(self) -> dict[str, int]:
         """Report nothing, since the harness asks a drafter with STATS."""
         return {}
 

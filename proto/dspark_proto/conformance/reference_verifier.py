@@ -84,7 +84,7 @@ class ReferenceVerifier:
             return self.start(now_ns)
         return self._handle_events(self.connection.expire(now_ns), now_ns)
 
-    def leaked_resources(self) -> dict[str, int]:
+    def held(self) -> dict[str, int]:
         """Count the leaked reply buffers, which are taken but belong to no round in flight."""
         staging = self.connection.staging
         if staging is None:

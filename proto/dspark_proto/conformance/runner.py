@@ -341,7 +341,7 @@ def _check_verifier_after_case(harness: VerifierHarness, findings: _Findings) ->
     try:
         harness.expect_pong(nonce=31337)
         findings.closure = Closure.CLEAN
-        leaks = harness.link.leaked_resources()
+        leaks = harness.link.held()
         if leaks:
             findings.residue = Residue.LEAKED if any(leaks.values()) else Residue.NONE
             findings.note = f"held: {leaks}" if any(leaks.values()) else findings.note

@@ -67,7 +67,7 @@ class InProcess:
             self._host = DrafterHost(self._server, self._make)
             return self._client_link()
         host = VerifierHost(self._server.connect(), self._make())
-        link = ServerLink(self._server, self._clock, host, host.leaked_resources)
+        link = ServerLink(self._server, self._clock, host, host.held)
         link.is_byte_stream = self.transport in STREAMS
         return link
 

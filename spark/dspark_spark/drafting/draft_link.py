@@ -83,8 +83,12 @@ class DraftLink:
         self._connection = VerifierConnection(parameters)
         connect = connect or (lambda: client or _open_zeromq(endpoint))
         label = label_drafter(names.drafter, parameters.compatibility.draft_identity) if names and names.drafter else ""
+
+        def bring_down(cause: str) -> None:
+            self._events.down(cause)  # `_events` needs the channel, so it is made later
+
         self._channel = channel = LinkChannel(
-            endpoint, self._connection, client or connect(), connect, now_ns, self._bring_down, counts, label
+            endpoint, self._connection, client or connect(), connect, now_ns, bring_down, counts, label
         )
         self._handshake = LinkHandshake(channel, set() if quarantine is None else quarantine, names)
         self.journal = channel.journal
@@ -98,9 +102,6 @@ class DraftLink:
             channel, self._handshake, self._credit, self._slots, self._rounds, self._liveness
         )
         self.round_trip_probes = (RoundTripProbe(channel, self._events.receive, self.fail),)
-
-    def _bring_down(self, cause: str) -> None:
-        self._events.down(cause)
 
     @property
     def up(self) -> bool:

@@ -38,7 +38,7 @@ def changed(group, **given):
     return group(**{field.name: f"the {field.name}" for field in fields(group)} | given)
 
 
-MODEL = changed(ModelOptions, threads=3, slots=5, max_context=100, kv_cache_tokens=200)
+MODEL = changed(ModelOptions, threads=3, slots=5, max_context=100, kv_cache_tokens=200, max_num_batched_tokens=77)
 DECODING = changed(DecodingOptions, request_groups=RequestGroups.TWO)
 DRAFTING = changed(DraftingOptions, work_ahead=WorkAhead.ON)
 LINK = LinkOptions(allow_v1=True)

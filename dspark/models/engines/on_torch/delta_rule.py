@@ -48,10 +48,10 @@ def stepwise(state: Tensor, rows: DeltaRuleRows) -> Tensor:
     return torch.cat(outputs, 1)[None]
 
 
-def chunked(state: Tensor, rows: DeltaRuleRows, is_absorbed: Tensor | None = None) -> tuple[Tensor, Tensor]:
+def chunked(state: Tensor, rows: DeltaRuleRows, absorb_mask: Tensor | None = None) -> tuple[Tensor, Tensor]:
     """Return the outputs and the new states. Only the state update is sequential from chunk to chunk.
 
-    `is_absorbed` [sequences, 1, tokens, 1] is 1 for the tokens that the new states absorb. It is 0 for later tokens,
+    `absorb_mask` [sequences, 1, tokens, 1] is 1 for the tokens that the new states absorb. It is 0 for later tokens,
     which must be among the last `CHUNK`.
     """
     token_count = rows.q.shape[2]
@@ -75,10 +75,10 @@ def chunked(state: Tensor, rows: DeltaRuleRows, is_absorbed: Tensor | None = Non
     from_values, from_state = torch.split(solved, [v.shape[-1], k.shape[-1]], -1)
     scores = (q @ k.mT) * pair_decay
     q = q * decay_from_start
-    if is_absorbed is not None:
-        is_absorbed = in_chunks(is_absorbed)
-        log_decay = (decay * is_absorbed).cumsum(3)
-        k = k * is_absorbed
+    if absorb_mask is not None:
+        absorb_mask = in_chunks(absorb_mask)
+        log_decay = (decay * absorb_mask).cumsum(3)
+        k = k * absorb_mask
     state_decay = log_decay[:, :, :, -1:].exp()
     k = k * (log_decay[:, :, :, -1:] - log_decay).exp_()
     outputs = []

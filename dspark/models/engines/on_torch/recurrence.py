@@ -73,7 +73,7 @@ class _PaddedBatch:
         self._rows = rows if new_indices is None else new_indices[rows]
         self._starts_from_zero = (state_positions == 0).view(-1, 1, 1, 1)
         token_indices = torch.arange(self._width, device=rows.device)[:, None]
-        self._is_absorbed = (token_indices < absorbed_counts.view(-1, 1, 1, 1)).float()
+        self._absorb_mask = (token_indices < absorbed_counts.view(-1, 1, 1, 1)).float()
 
     def run(self, layer: int, new_inputs: Tensor, convolve: Convolve, outputs: Tensor) -> None:
         states = self._cache.states[layer]
@@ -87,7 +87,7 @@ class _PaddedBatch:
             batch_outputs = _run_on_cpu(states, rows, *self._stretches)
         else:
             initial_states = states[self._slots].masked_fill_(self._starts_from_zero, 0)
-            batch_outputs, states[self._slots] = chunked(initial_states, rows, self._is_absorbed)
+            batch_outputs, states[self._slots] = chunked(initial_states, rows, self._absorb_mask)
         outputs[self._rows] = batch_outputs.transpose(1, 2).flatten(0, 1)[self._output_indices]
 
 

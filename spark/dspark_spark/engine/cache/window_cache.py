@@ -56,17 +56,14 @@ class WindowCache(StateCache):
                 continue
             taps = self.index.copy_last_taps(cached_text, hit)  # hidden states for the drafter
             slot = slots.get(cached_text)
-            if slot is not None and self._ring_has_window(slot, hit):
+            is_ring_filled = slot is not None and not self.transfers.count_backlog(slot, writing=False)
+            if slot is not None and is_ring_filled and hit in model.starts(self.kv_cache, slot):
                 ring_state = CachedState(hit, slot, copied_windows.get((cached_text, hit)), taps)
                 transient_states.append((cached_text, ring_state))
             for position, state in cached_text.states.items():
                 if hit < position <= model.description.window and state.buffer is not None:
                     transient_states.append((cached_text, CachedState(hit, state.slot, state.buffer, taps)))
         return transient_states
-
-    def _ring_has_window(self, slot: int, position: int) -> bool:
-        is_filled = not self.transfers.count_backlog(slot, writing=False)
-        return is_filled and position in cast(WindowTarget, self._model).starts(self.kv_cache, slot)
 
     def _arrange_future_hit(self, leader: Sequence, leader_text: CachedText, hit: int) -> bool:
         """Set no checkpoint if the leader's ring will still hold the hit's window at the end of its prompt."""

@@ -60,7 +60,7 @@ def test_a_worker_takes_the_same_and_the_whole_model_stays_a_draft_model(dense):
     assert kind_of(str(dense)) is draft_model
     with pytest.raises(UserError, match="is an MTP head, which has no block"):
         of_worker(dense, draft_block_size=4)
-    with pytest.raises(UserError, match=r"--draft-shortlist: .* is no MTP head"):
+    with pytest.raises(UserError, match=r"--draft-shortlist: .* does not support a shortlist"):
         of_worker(dense, dense, draft_shortlist=4, engine="torch")
 
 

@@ -183,8 +183,8 @@ def test_the_ratio_mode_runs_the_same_passes_with_a_corpus(sibling, packed_pair,
 
 
 def test_only_rounds_with_cheaper_drafts_get_the_lower_default_of_stop_below(sibling, packed_pair, monkeypatch):
-    def stop_below_in_round(drafter, policy, slots=(0,), remember=False):
-        drafter.begin([DraftChain(slot, 4, policy, TEXTS[slot][-1:], remember) for slot in slots])
+    def stop_below_in_round(drafter, policy, slots=(0,), works_ahead=False):
+        drafter.begin([DraftChain(slot, 4, policy, TEXTS[slot][-1:], works_ahead) for slot in slots])
         return drafter.stop_below
 
     assert stop_below_in_round(load(sibling, packed_pair, None, stop_below=None), GREEDY) == draft_model.STOP_BELOW
