@@ -109,7 +109,7 @@ def simulate(setup: CapacityInputs, seed: int = 1) -> tuple[float, float]:
         direct=False,
         abort_permille=0,
         watched=False,
-        max_num_batched_tokens=256,
+        prefill_chunk=256,
         predictions=False,
         period=0,
     )

@@ -156,8 +156,9 @@ class PartReader:
             tag_requirement = SchemaConstraint(parent.path, {"required": [tag]})
             branches = [(*branch, tag_requirement) for branch in branches]
         # The grammar treats `oneOf` like `anyOf`, which is exact only if no value can match two branches.
-        branch_pairs = combinations(map(_discriminators, branches), 2)
-        is_enforceable = keyword == "anyOf" or all(_are_mutually_exclusive(*pair) for pair in branch_pairs)
+        is_enforceable = keyword == "anyOf" or all(
+            _are_mutually_exclusive(*pair) for pair in combinations(map(_discriminators, branches), 2)
+        )
         unenforced = () if is_enforceable else ((*parent.path, keyword),)
         return SchemaConstraint(parent.path, branches=tuple(branches), unenforced=unenforced)
 
