@@ -84,12 +84,14 @@ class ColocatedWorker(InProcessWorker):
 
         def locate(state_slot: int) -> tuple[int, int] | None:
             """Apply `locate_request` to the request that holds the drafter's slot `state_slot`."""
-            leases = (lease for peer in worker.peers.values() for lease in peer.leases.values())
+            leases = (lease for peer in peers.values() for lease in peer.leases.values())
             return next((locate_request(lease.session) for lease in leases if lease.state_slot == state_slot), None)
 
         colocated_target = ColocatedTarget(target, cache, locate)
         register_cleanup = partial(weakref.finalize, self)
         worker = server.build_beside(self._settings, self._target, self._spec, colocated_target, register_cleanup)
+        # The drafter keeps `locate`. If `locate` held the worker, that cycle would delay freeing the target's memory.
+        peers = worker.peers
         self._serve_with(worker)
 
 
