@@ -110,8 +110,8 @@ def choose(
         requested: the user's config. It is returned unchanged if it names a model or method, or turns speculation off.
         worker_origin: who starts the workers, if anybody.
         outline: the target, if the caller has already opened it.
-        target_engine: the target's engine, or None to rule out companion files. They can serve only llama.cpp with the
-            drafter in the target's process, or dspark's CPU engine with local workers.
+        target_engine: the target's engine, or None to rule out all companion files but MTP heads. The others can serve
+            only llama.cpp with the drafter in the target's process, or dspark's CPU engine with local workers.
         terms: the further conditions on a companion file.
 
     Returns:

@@ -99,7 +99,7 @@ class ShardedNetwork:
     def draft_logits(
         self, block: Block, previous: Sequence[int], top_k: int = 0, extra_draft_id: int = -1
     ) -> np.ndarray:
-        """Return logits that are -inf except for each rank's `top_k` largest and for `extra_draft_id`."""
+        """Return the logits. Unless `top_k` is 0, all but each rank's `top_k` largest and `extra_draft_id` are -inf."""
         block_index, _ = block
         self._run_on_all_ranks(_Step(block_index, list(previous), top_k, extra_draft_id))
         return self._logits

@@ -4,7 +4,7 @@
  * and a column each have one scale, which brings their Euclidean norm to MAX_QUANT_NORM, so the whole sum fits int32.
  * With AVX2 that is about as fast as Q8_0, which must scale after every block, and its error is 20 times smaller.
  *
- * All rows of all sequences share the matmuls. A row's result depends only on its own sequence.
+ * All rows of all sequences share the matmuls. A row's result depends only on its own sequence, bit for bit.
  *
  * A *row* is one token of the batch, and a *column* one output feature. A *stage* is a step that all threads run.
  */

@@ -32,7 +32,7 @@ _CALL_PUNCTUATION = {
 }
 """The punctuation of tool calls. It allows various white space, since forbidding a model's habits changes its text."""
 _TOLERATED_KEYWORDS = ("uniqueItems", "oneOf")
-"""The keywords that are only validated, even in a strict schema, since generators write them for sets and unions."""
+"""The keywords that a strict schema may leave to validation, since generators write them for every set and union."""
 
 
 class FusedForms(NamedTuple):

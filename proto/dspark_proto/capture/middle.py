@@ -77,8 +77,8 @@ class FaultProxy:
     """The proxy. It listens on ``server``, and calls ``connect`` to reach the drafter for every new verifier.
 
     ``log`` gets each :class:`Fault` as it happens. ``writer`` records the frames, labelled with ``transport``. ``seed``
-    makes the rules' random choices repeatable, and ``clock`` returns nanoseconds. The attributes ``faults``,
-    ``passed`` and ``undeliverable`` are counters.
+    makes the rules' random choices repeatable, and ``clock`` returns nanoseconds. ``faults`` counts the injected
+    faults, and ``passed`` and ``undeliverable`` count frames.
     """
 
     def __init__(

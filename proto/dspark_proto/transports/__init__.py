@@ -4,7 +4,7 @@
 
 Every decode step waits for a request and a reply on the link. These things keep that latency low:
 
-- No buffer is allocated after the handshake. Buffers are aligned to 64 bytes, which makes receiving faster.
+- Buffers are reused, and grow only for a larger frame. They are aligned to 64 bytes, which makes receiving faster.
 - A reply is copied once, into the preallocated buffer where it is validated. ZeroMQ and UCX add one copy, and UCX's
   proxy process adds another. From 64 KiB on, TCP and TLS receive the draft distribution straight into that buffer, if
   the vocabulary size is a multiple of 16.

@@ -35,7 +35,7 @@ static void accumulate_values(int format, int row_count, const char *panel, cons
  *
  * Query q attends to the positions visible[q], and these ranges never move backwards from one query to the next. A
  * masked position adds an exact zero. Scores are counted from `base`, the start of a panel, so a position always has
- * the same SIMD lane. A query's result therefore does not depend on the rest of the batch. */
+ * the same SIMD lane. A query's result is therefore bit-identical in any batch. */
 static void attend_floats(const kv_head_view *kv, const float *queries, int query_count, const range *visible,
                           tree_mask mask, const float *sinks, float *scores, attention_partial *const *out,
                           weight_prefetcher *prefetcher)

@@ -83,7 +83,6 @@ class CreditWatch:
                 return self._channel.refused(error)
             if not context_send.rows:
                 return self._record_no_credit()
-            # Each frame is sent alone, because a transport limits the number of frames in one send.
             if not all(self._channel.send([frame]) for frame in context_send.frames):
                 return False
             end += context_send.rows

@@ -9,7 +9,8 @@ the block's end. So a binary search over the hashes of two texts finds their com
 begins also covers that image's whole SHA-256 digest, so two different images share no KV entry.
 
 A hit ends after a whole block, or at the end of an image within a block that is cached. Prompts often diverge a few
-tokens after an image, and a hit that ended inside the image would have it encoded again.
+tokens after an image, and a hit that ended inside the image would have it encoded again. A request that wants only prompt
+logprobs may get a hit that ends at any token.
 
 The index only does bookkeeping, and never touches the KV cache. Invariants:
 
@@ -152,7 +153,7 @@ class CachedText:
         return self.images.identify_images(start, end) == other.images.identify_images(start, end)
 
     def match_tail(self, other: CachedText, common_tokens: int) -> int:
-        """Return the exact length of the common prefix, given the block-aligned `common_tokens` from `match`."""
+        """Return the exact length of the common prefix, given the `common_tokens` that `match` has found."""
         ends = range(common_tokens + 1, min(common_tokens + BLOCK, len(self.tokens) + 1))
         return common_tokens + bisect_left(
             ends, True, key=lambda end: not self.equals_between(other, common_tokens, end)
