@@ -14,8 +14,9 @@ standard `error`. The figures are `tok_s` (whole requests), `decode_tok_s` (afte
 A *case* is a workload, such as `t0` for one greedy request. For cases with one request, `serial_ms` has the quartiles
 of each build's *serial time*, which is a step's time outside the forward passes, and of their `ratio`.
 
-Four times as many prompts halve the error of a speed. The error assumes independent repetitions, so it misses lasting
-effects, such as a long pause of speculation or a process's memory layout. To see those, compare a build with itself.
+Four times as many prompts halve the error of a speed. `step_ms` depends less on chance. The error assumes independent
+repetitions, so it misses lasting effects, such as a long pause of speculation or a process's memory layout. To see
+those, compare a build with itself.
 """
 
 import os

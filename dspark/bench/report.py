@@ -9,7 +9,7 @@ Log = Callable[[str], None]
 
 
 def three_quartiles(values: Sequence[float]) -> list[float]:
-    """Return the first quartile, the median and the third quartile, rounded for a report."""
+    """Return the first quartile, the median and the third quartile, rounded. None lies outside the values."""
     cuts = statistics.quantiles(values, n=4, method="inclusive") if len(values) > 1 else [*values] * 3
     return [round(cut, 3) for cut in cuts]
 

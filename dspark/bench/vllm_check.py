@@ -1,7 +1,7 @@
 """Checks dspark's vLLM plugin, which gets drafts from a *worker* process, for `dspark bench report --device`.
 
 vLLM must give the same greedy answers in three set-ups: alone, with the plugin, and after the worker is killed.
-It keeps its defaults for compilation and CUDA graphs.
+It keeps its defaults for compilation and CUDA graphs, listens on loopback, and sends no usage statistics.
 """
 
 import json

@@ -72,7 +72,8 @@ TRANSLATED_STOP_BELOW = 0.55
 SHORTLIST = 65_536
 """The default number of leading ids in a shortlist.
 
-It is larger than an MTP head's, because the LM head takes a smaller share of a draft model's pass.
+It is larger than an MTP head's, because the LM head takes a smaller share of a draft model's pass, while a missing
+token costs as much.
 """
 PHRASES_FOLDER = Path(__file__).parents[1] / "checkpoints" / "smollm2-360m-instruct"
 """The shipped DSpark drafter whose corpus of answers (its *phrases*) is used for n-gram guesses."""

@@ -19,7 +19,7 @@ from dspark.models.engines.footprint import Footprint
 MIN_DRAFT_WINDOW = 64
 _TAP_BLOCK_TOKENS = 16
 """A verifier keeps taps in blocks of this size."""
-_MIN_KEPT_TAPS = 256  # the tokens that remain when a window without a set size slides
+_MIN_KEPT_TAPS = 256  # the tokens that remain when a window without a set size slides, unless half of it is less
 _OPENING_TOKENS = 32
 """The number of leading tokens that stay in a block drafter's window.
 

@@ -230,7 +230,7 @@ class DrafterSlots(Protocol):
     stop_below: float
     """A chain ends once the probability that all of it is accepted falls below this. It is 0 if drafts cost nothing."""
     works_ahead: bool
-    """Whether it can draft between rounds. It then needs no taps, and can predict after any prefix of a chain."""
+    """Whether it can draft between rounds. It then needs no taps, and can predict after any tokens in a chain."""
     has_constant_pass_time: bool
     """Whether a pass takes the same time for every token, which is not so with MoE routing or another tokenizer."""
 

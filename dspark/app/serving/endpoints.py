@@ -74,6 +74,7 @@ class BoundEndpoint:
     transport: Transport | None = None
     """If this is set, there are no `sockets`."""
     on_ready: Callable[[], None] = lambda: None
+    """Called after the ready lines are printed, and before the parent is told."""
     waits_for_worker: bool = True
     prints_ready_lines: bool = True
     """Whether to print the URL. A private port is reported only to the parent."""

@@ -29,7 +29,7 @@ def pull(name: str, *, updates: bool, checks: bool, with_drafter: bool, with_mmp
     """Download a model unless it is on this machine, and return its path. Raises UserError.
 
     With `updates`, a downloaded model is replaced by the hub's newest version.
-    With `checks`, the headers are read first, and an unservable model is refused. Without, no drafter is downloaded.
+    With `checks`, the headers are read first, and an unservable model is refused. Only then is a drafter chosen.
     """
     if model_names.resolve(name).store is not model_names.ModelStore.HUB:
         located = source.locate(name)
@@ -74,7 +74,7 @@ def _download(located: source.LocatedTarget, target: DescribedTarget | None, wit
         _say(f"{located.name} is an embedding model or a reranker, for /v1/embeddings or /v1/rerank of `dspark serve`")
     elif with_drafter:
         pair = steps.choose(target, SpeculativeConfig(), _say, local_workers=1)
-        # A separate `dspark worker`, and a server with joined machines, cannot use a drafter's GGUF beside the model.
+        # A separate `dspark worker`, and a server with joined machines, skip a drafter's GGUF beside the model.
         # Download the drafter that they choose too, so that they can start offline.
         if pair.companion_method and not pair.in_process:
             steps.download(steps.choose(target, SpeculativeConfig(), lambda line: None), _say)

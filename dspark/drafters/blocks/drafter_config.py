@@ -68,7 +68,7 @@ class DrafterConfig:
 
     `target_layer_ids` are the zero-based, increasing indices of the target layers whose outputs are the taps. The
     embedding is layer -1, and the last layer's output is taken before the final norm. `num_target_layers` is 0 if the
-    checkpoint does not say. `block_size` is the number of drafts in a block.
+    checkpoint does not say. `block_size` is the number of drafts in a block, and so the largest depth.
 
     `draft_vocab_size` is the number of rows of lm_head and of the Markov head's W2. `vocab_size` is the target's, and
     indexes W1 and the embedding. `markov_rank` is 0 without a Markov head, as in DFlash.

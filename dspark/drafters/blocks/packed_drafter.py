@@ -226,7 +226,8 @@ def _fold_confidence_head(
 class PackedContexts:
     """The drafter's KV cache, with `length` positions for each slot.
 
-    New taps are buffered until `blocks` or `catch_up`, so that one pass computes the KV entries of all requests.
+    New taps are buffered until `blocks` or `catch_up`, as far as they fit. One pass then computes the KV entries of all
+    requests, and reads its weights only once.
     """
 
     def __init__(self, drafter: PackedDrafter, cache: BlockCache, length: int) -> None:

@@ -69,7 +69,7 @@ class Phrases:
     """The contents of a phrases file, whose tensors are named after these fields.
 
     `corpus` holds token ids and `BREAK`. The MLP's layers are `first` [FEATURES, HIDDEN] and `second` [OUTPUTS,
-    HIDDEN]. `leads` [2] is the confidence's weight on the top-2 logit gap, for greedy and for sampled requests.
+    HIDDEN]. `leads` [2] is the confidence's weight on the top-2 logit gap, for nearly greedy and for sampled requests.
     """
 
     corpus: NDArray[np.int32]

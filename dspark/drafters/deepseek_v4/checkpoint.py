@@ -4,8 +4,8 @@ DeepSeek publishes a DSpark drafter inside the target's files, under `mtp.*`. It
 checkpoint may still be on the hub. Opening it downloads no weights, and `paths` fetches only the drafter's shards.
 
 A tensor that is missing or of the wrong shape is refused by name, and so is a field of `config.json` that would change
-the arithmetic. Experts in
-plain floats load too, but every expert is then computed for every position, which suits only small test models.
+the arithmetic. Experts in plain floats load too, but every expert is then computed for every position, which suits only
+small test models.
 """
 
 from collections.abc import Mapping

@@ -1,7 +1,8 @@
 """Identifies which release of DeepSeek-V4.1 a worker has loaded. The two releases differ only in their weights.
 
-The worker logs the release. If vLLM serves a requantised copy of the target, only the operator knows which release that
-was made from. The other release's drafter causes no error, but has a lower acceptance rate.
+Verifier and worker compare digests, so they agree on the drafter that both name. But if vLLM serves a requantised copy
+of the target, only the operator knows which release that was made from, so the worker logs the release. The other
+release's drafter causes no error, but has a lower acceptance rate.
 """
 
 import hashlib

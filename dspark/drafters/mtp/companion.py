@@ -61,7 +61,7 @@ class Companion:
 
     @cached_property
     def file(self) -> GgufFile:
-        """The file on disk, or else its header, if the hub serves byte ranges. Raises ModelConfigError."""
+        """The file, or only its header. A hub without byte ranges sends the whole file. Raises ModelConfigError."""
         if self.located is None:
             return GgufFile(self.path)
         with self.located.naming_repository_in_errors():
