@@ -8,7 +8,7 @@ Invariants:
 
 - Nothing changes before the file is valid, and the hosts have passed their preflight.
 - Capacity is added before any is taken away, and replicas are replaced in turn, never together.
-- If its host has the RAM for both, a replica is stopped only after its successor gets requests. The successor then
+- If `successors` finds no obstacle, a replica is stopped only after its successor gets requests. The successor then
   takes over that replica's port and its backend id at the router.
 - A replica that does not come up gets its old settings back, or is removed if it is new. The rollout stops there.
 - An abort treats the current replica in the same way. It never shortens a drain.
@@ -70,7 +70,7 @@ class SupervisedRollout:
         self._preflight = Preflight(cluster, shared.links)
         self._preflight.layout = self._layout
         self._outdated: list[ReplicaRunner] = []
-        """The replicas that this rollout removes or replaces."""
+        """The replicas that `apply` removes or replaces. It stays empty in a `restart`."""
         self._replaced: set[ReplicaRunner] = set()
         self._expected_up = {runner for runner in shared.runners if runner.is_serving}
 

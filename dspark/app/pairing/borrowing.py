@@ -7,6 +7,7 @@ treats a lender as another GPU. `dspark.startup.spread` has the arithmetic.
 
 The LM head stays on the server, so that a token's hidden state crosses the network instead of its much larger logits.
 A lender's GPU gets the head only if sending the logits over the link is faster than computing them on the server's CPU.
+The link's speed is measured at start-up.
 
 The hidden states that a drafter reads need no extra round trip. Saving a cached prefix or a recurrent state takes about
 two round trips for each remote layer.

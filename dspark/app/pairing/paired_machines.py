@@ -63,8 +63,8 @@ class PairedMachines:
         """Read the target's config. If it does not fit, wait for guests that compute or lend. Raises UserError."""
         target = None
         is_forced = self.joining.compute is not ComputeMode.AUTO
-        has_computed_before = any(COMPUTE in guest.last_services for guest in self.host.guests)
-        rank_may_come = is_forced or self.joining.invite or has_computed_before
+        has_offered_compute = any(COMPUTE in guest.last_services for guest in self.host.guests)
+        rank_may_come = is_forced or self.joining.invite or has_offered_compute
         if self.allows_compute and rank_may_come:
             from dspark.app.pairing.compute import oversized
             from dspark.startup import encoder_choice

@@ -23,7 +23,7 @@ MAX_WAIT_S = 240.0
 """The wait after which a request enters a replica's own queue. Only a replica can send heartbeat events, and the idle
 timers of some clients, which commonly allow five minutes, ignore the router's comments."""
 SECOND_CHOICE_AFTER_S = 1.0
-"""The wait after which a request accepts a replica that has failed it, or that is full with other routers' requests."""
+"""The wait after which a request accepts a replica that has failed it, or that only other clients have filled."""
 MAX_HOME_WAIT_S = 30.0
 MAX_CONVERSATIONS = 200_000
 """The number of conversations whose home is remembered."""

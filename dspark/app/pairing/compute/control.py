@@ -48,7 +48,7 @@ MAX_GUESTS = 7
 ANSWER_TIMEOUT_S = 120.0
 GUEST_STOPPED = "`dspark join` was stopped"
 GUEST_LEAVES = "its `dspark join` was stopped, or moves to a better route"
-"""The reasons that a `Stop` gives: `GUEST_STOPPED` is the guest's, and `GUEST_LEAVES` the host's after `Leaving`."""
+"""Two reasons for a `Stop`: `GUEST_STOPPED` is the guest's, and `GUEST_LEAVES` the host's after `Leaving`."""
 _UNLIMITED_BYTES = 1 << 62
 _MAX_MESSAGE_BYTES = 2 << 20
 _LENGTH_PREFIX = struct.Struct("<I")

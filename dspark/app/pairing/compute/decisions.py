@@ -11,16 +11,16 @@ from `LayoutPolicy.decide`, executes it, and reports the outcome to the `on_*` m
 Invariants:
 
 - No weights move before all links and machines have been measured, and a speedup is predicted or not required.
-- The current layout computes until the next layout's guests have their files, unless a guest is lost.
-- A step that pauses the server first lets the running requests finish, for up to `IDLE_WAIT_S`. A lost guest rejoins
-  only after the requests that its loss interrupted have finished.
+- The current layout computes until the next layout's guests have their files, a guest is lost, or `end_by_s` comes.
+- A step that pauses the server first lets the running requests finish, for up to `IDLE_WAIT_S`. Unless the target is
+  down, a lost guest's return waits up to `INTERRUPTED_WAIT_S` for the requests that its loss interrupted.
 - If the target fits the host, a new layout is tested twice. First, unbalanced ranks or stages are rebalanced, once per
   negotiation. Then the passes are timed, and again every few minutes. A split with too low a speedup is undone.
 - If tensor parallelism is too slow or fails with a guest, pipeline stages are tried, and vice versa.
 - While the target is down, every connected guest is tried at least once in `REMEASURING_INTERVAL_S`.
 
 A layout with too low a speedup is tried without its newest guest. A declined guest is measured again when it
-reconnects. Unless its speedup was below `HOPELESS_SPEEDUP`, it is also retried with a backoff of ten minutes or more.
+reconnects. Unless its predicted speedup was below `HOPELESS_SPEEDUP`, it is also retried after ten minutes or more.
 """
 
 import math

@@ -36,7 +36,10 @@ MIN_CHAT_SPEEDUP = 0.9
 _USUAL_TOKENS_PER_STEP = 2.5
 _USUAL_DRAFTING_SHARE = 0.25
 _USUAL_SAMPLING_SHARE = 0.03
-"""Assumed until a chat has run: the acceptance length, and the time of drafting or sampling relative to a pass."""
+"""Assumed until a chat has run: the acceptance length, and the time of drafting or sampling relative to a pass.
+
+The figures for drafting are those of a draft model.
+"""
 
 
 @dataclass(frozen=True, slots=True)

@@ -74,7 +74,7 @@ class TimePassesStep:
 
 @dataclass(frozen=True, slots=True)
 class AnnounceStep:
-    """Say that the guests compute in this layout, which has been found fast enough. Nothing is reported."""
+    """Say that the guests compute in this layout, which has passed its timing or needs none. Nothing is reported."""
 
     layout: Layout
 

@@ -289,7 +289,7 @@ class _LinkClient:
     async def _wait_for_better_route(
         self, destination: DialedHost, current: PairingConnection, link: PairedLink
     ) -> PairingConnection:
-        """Return a connection over a better route. With --lend it never moves, as that would unload the model.
+        """Return a connection over a better route. A link with lent memory stays, or the model would be unloaded.
 
         While the guest computes, its link stays up during an outage. Then any route that works counts as better.
         """

@@ -12,7 +12,7 @@ Invariants:
 - A guest's key is stored only after that guest has connected over the encrypted link.
 - A revoked guest loses its link within a second, even if another process has revoked it. Its connection is then closed.
 - A pairing that cannot be read, as while its folder is missing, is *suspended*: its link ends, but it is not revoked.
-- A guest's service is used only with the user's permission. Withdrawing it ends the streams within a second.
+- A guest lends or computes only with the user's permission. Withdrawing it ends the streams within a second.
 """
 
 import asyncio
