@@ -8,7 +8,10 @@ from dspark.models.files.weight_files import gguf_files, visible_files
 
 
 def find(where: str) -> Path | None:
-    """Return the model's file or directory, or None if it does not exist. A folder with one GGUF means that file."""
+    """Return the model's file or directory, or None if the path does not exist.
+
+    A folder whose only model is a GGUF stands for that file.
+    """
     path = Path(os.path.expanduser(where))
     if not os.path.exists(path):
         return None

@@ -5,7 +5,7 @@ The first of these meanings applies:
 1. `embedded`, the small model that is installed with dspark.
 2. A file or a folder.
 3. ORG/NAME[:TAG], if the Hugging Face cache has any file of that repository. The tag selects one of its GGUFs. This
-comes before 4, because a name such as `openai/gpt-oss-20b` exists in LM Studio too.
+   comes before 4, because a name such as `openai/gpt-oss-20b` exists in LM Studio too.
 4. A model of Ollama, or else of LM Studio.
 5. A short name such as `qwen3.5:4b`, the address of a page on the hub, or any other ORG/NAME[:TAG].
 

@@ -15,8 +15,9 @@ Failures:
 
 - Before its first byte, a download is tried only four times. At a rate limit, it waits as long as the hub asks.
 - A 403 from the CDN is retried with a new URL. After three in a row the download fails, and can be resumed later.
-- A partial file is deleted if the disk fills up or its digest is wrong. A resumed one is then downloaded once more.
-- The partial file of a replaced version is deleted by the repository's next download, once it is an hour old.
+- A partial file is deleted if the disk fills up or its digest is wrong. A resumed file with a wrong digest is
+  downloaded once more from the start.
+- The partial file of a replaced version is deleted by the repository's next download or update, once it is an hour old.
 """
 
 import os

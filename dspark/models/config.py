@@ -307,7 +307,7 @@ class LayerSizes:
 
 @dataclass(frozen=True, slots=True)
 class DecoderConfig:
-    """The architecture of a decoder. The defaults are Llama's.
+    """The architecture of a decoder. The defaults are Llama's. `max_context` is in tokens.
 
     `intermediate_size` is 0 in a MoE model without a shared expert. `layer` gives the sizes of one layer.
     """

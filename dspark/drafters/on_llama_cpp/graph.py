@@ -94,7 +94,7 @@ class LlamaDrafterGraph:
         block = _BLOCK_NAME.match(tensor)
         if block:
             return int(block[1]) in self.blocks
-        return not tensor.startswith("per_layer_")  # Only the target reads Gemma's per-layer embeddings.
+        return not tensor.startswith("per_layer_")  # Only the target reads the per-layer embeddings.
 
     def tensor_bytes(self, *, only_blocks: bool = False) -> dict[str, int]:
         """Return the size of each tensor that the drafter may read, or with `only_blocks`, of its layers' tensors."""

@@ -10,7 +10,7 @@ need not use the same kind.
 
 An abort of llama.cpp would end the server, so dspark first builds each drafter's graph in a child process (a *probe*).
 For an MTP head that dspark chose by itself, the probe also runs one pass, if the file fits the free RAM. A success is
-cached, and after a failure dspark falls back to prompt lookup.
+cached, and after a failed pass dspark falls back to prompt lookup.
 """
 
 import logging

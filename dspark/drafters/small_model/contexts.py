@@ -12,7 +12,8 @@ A model with a recurrent state can begin a pass only near the end of a line, or 
 never absorbs more than the committed text, so that a whole round can be rolled back, and it saves checkpoints where
 chat messages end. The same holds for a model with only sliding windows, once a line has outgrown their ring buffer.
 
-There are only as many lines as slots. The free line with the lowest length divided by its age is evicted first.
+There are only as many lines as slots, and nothing is offloaded. The free line with the lowest length divided by its age
+is evicted first.
 """
 
 from collections.abc import Collection, Hashable, Sequence
@@ -88,8 +89,9 @@ class ModelContexts:
     """Runs a model for `slots` contexts, each of at most `capacity` positions including its drafts.
 
     The KV cache has `spare` more sequences, for padding. `rollback` is the most positions at a line's end that a pass
-    may replace, or None for any number. `window` is the sliding window of a model that keeps nothing else, or 0.
-    `copies_prefixes` says that the model can copy KV entries. `eos_ids` end messages, where states are saved.
+    may replace, or None for any number. `window` is the sliding window if that is the model's whole state, or 0.
+    `copies_prefixes` says that the model can copy KV entries. `eos_ids` end messages, where states are saved, and are
+    None unless the model `saves_states`.
 
     `pool` is the size of the KV pool in tokens, and needs a `PoolingModel`. Lines without a context are evicted when
     the pool is full. `tree_capacity` is the length of a line with its token tree, or 0 if the model computes no trees.
@@ -194,7 +196,7 @@ class ModelContexts:
                 _common_length(line.tokens[matched_count:], unmatched_tokens), len(unmatched_tokens) - logit_count
             )
             start = self._roll_back(line, matched_count + cached_count)
-            if start < matched_count + cached_count:  # A recurrent state had to resume from an earlier checkpoint.
+            if start < matched_count + cached_count:  # The line had to resume from an earlier checkpoint, or from 0.
                 matched_count = 0
                 cached_count = start
                 unmatched_tokens = [*context.text, *tail]

@@ -37,7 +37,7 @@ MAX_LOG_ODDS = 8.0
 OPENING_TOKENS = 64
 """The number of leading tokens that a slot keeps when it drops the middle of a text, up to an eighth of the slot."""
 BRANCHES_PER_PASS = 6
-"""The tokens in one pass over a token tree. The matmul kernels compute this many rows for one read of the weights."""
+"""The tokens in one pass over a token tree. The matmul kernels compute at least this many rows per weight read."""
 
 
 class ModelSlots:

@@ -13,7 +13,7 @@ MAX_MATCH_TOKENS = 3
 
 
 def guess_continuation(text: list[int]) -> list[int]:
-    """Find the latest earlier match of the text's last n tokens, for the largest n, and return the next n tokens."""
+    """Return the n tokens after the latest earlier match of the last n, for the largest n up to `MAX_MATCH_TOKENS`."""
     tokens = array("i", text)
     earlier = tokens[:-1].tobytes()
     for length in range(MAX_MATCH_TOKENS, 0, -1):

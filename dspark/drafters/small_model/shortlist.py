@@ -1,7 +1,7 @@
 """Chooses the *shortlist*: the subset of the vocabulary for which an MTP head or a draft model computes logits.
 
-The full LM head dominates a draft's cost. In Qwen3.5, its 248,320 tokens cost five times as much as the MTP head's
-layer. It holds a quarter of the weights of Qwen3-0.6B, and two thirds of those of Gemma 3 270M.
+The full LM head is a large part of a draft's cost. In Qwen3.5, its 248,320 tokens cost five times as much as the MTP
+head's layer. It holds a quarter of the weights of Qwen3-0.6B, and two thirds of those of Gemma 3 270M.
 
 A BPE vocabulary lists its tokens by frequency, language by language, and its control tokens last. It is divided into
 *pages* of neighbouring ids. A request gets the first pages, the last ones, and each page that its last 512 tokens have

@@ -13,7 +13,10 @@ or torch needs no new version, because the key covers theirs too.
 VERSION = 1
 
 BYTE_ATTENTION_VERSION = 2
-"""Raise this instead of `VERSION` if only `attend_int8.h` has changed: attention over an 8-bit KV cache on a CPU."""
+"""Raise this instead of `VERSION` if only `attend_int8.h` has changed, so that other formats still hit.
+
+That is the packed engine's attention over an 8-bit KV cache, in models without an indexer.
+"""
 
 INT16_ATTENTION_VERSION = 1
 """The same for `attend_int16.h` and `kv_int16.h`, the default KV cache of that engine."""
@@ -25,7 +28,7 @@ KEY_BIAS_VERSION = 2
 """The same for what `kv_transforms.py` computes from key biases. It affects only 8-bit caches of such models."""
 
 DELTA_NET_VERSION = 2
-"""The same for `layers/delta_net.h` and the decays that are computed at load. It affects only such models."""
+"""The same for `layers/delta_net.h` and the decays computed at load. It affects only models with such layers."""
 
 ALL_VERSIONS = (
     VERSION,

@@ -11,8 +11,9 @@ A *slot* holds one request, as one llama.cpp sequence. Rejected drafts must be r
 other position is refused, because it would take a replay of the whole sequence.
 
 A pass over several sequences moves their states within llama.cpp's memory, even those of sequences that are not in the
-batch, but leaves the snapshots where they are. A rollback would then load another sequence's state. So a slot that
-needs snapshots runs alone, and replaces them with a checkpoint before any pass over several sequences.
+batch, but leaves the snapshots where they are. A rollback would then load another sequence's state. A pass over one
+sequence moves nothing. So a slot that needs snapshots runs alone, and replaces them with a checkpoint before any pass
+over several sequences. A state that the prefix cache saves has no snapshots.
 
 An image's tokens run in a separate pass, so a rollback across an image needs a checkpoint, and replays the embeddings.
 A model may also replay the tokens of one round beyond what the API reports as `cached_tokens`.

@@ -9,7 +9,8 @@ cut anywhere, as in SmolVLM.
 The spans' positions and sizes are saved with a cached prefix, so that translation still works after a restore.
 
 With Qwen4, llama.cpp hashes the first two image tokens of every micro-batch with the text before the image, so later
-logits depend slightly on `--ubatch-size`. An MTP head counts every image token, which can lower its acceptance.
+logits depend slightly on `--ubatch-size`. An MTP head counts each image token as one position, which can lower its
+acceptance but does not change the text.
 """
 
 from collections.abc import Iterator, Sequence

@@ -173,7 +173,7 @@ class TargetModel:
         logit_rows: Sequence[int] | None,
         recurrence: Recurrence | None,
     ) -> tuple[Tensor, Tensor | None, Tensor]:
-        """Return the last hidden states, the taps, and whether all are finite. `lay_out`'s reordering is undone."""
+        """Return the last hidden states and the taps in the caller's order, and whether all those states are finite."""
         inputs = lay_out(cache, segments, logit_rows, self.staging, recurrence.tables if recurrence else ())
         if recurrence:
             recurrence.place(inputs.extra_arrays, inputs.new_indices)

@@ -23,7 +23,7 @@ from dspark.models.files.target_source import TargetSource
 from dspark.models.shapes import EMBED, HEAD, check_target
 
 DTYPES = {"fp32": torch.float32, "bf16": torch.bfloat16, "packed": torch.float32, "packed16": torch.float32}
-"""The dtype in which torch computes for each `--dtype`. It cannot keep weights quantised, so "packed" gets fp32."""
+"""The dtype in which torch computes for each `--dtype`. It cannot keep weights packed, and uses fp32 instead."""
 EMBED_TENSOR = "model.embed_tokens.weight"
 
 

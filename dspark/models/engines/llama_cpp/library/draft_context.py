@@ -99,7 +99,7 @@ class DraftContext(LlamaContext):
         batch = self._batch
         states = np.ascontiguousarray(states, np.float32)
         index = 0
-        position = (c_int32 * 4)()  # one for each axis of M-RoPE
+        position = (c_int32 * 4)()  # llama.cpp has four axes for M-RoPE
         embedding = LlamaEmbd(states.ctypes.data, 1, states.shape[1])
         add_token = bind_short_call("llama_batch_ext_add_token")
         add_without_token = bind_short_call("llama_batch_ext_add")

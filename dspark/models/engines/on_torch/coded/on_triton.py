@@ -8,7 +8,8 @@ the matrices, and not on the routing.
 `choices` lists the choices' indices in that order, and `bounds` says where each expert's choices begin. `k` is the
 number of experts per token. `BAND` outputs, `CHOICES` choices and `STEP` inputs make up one tile of a matmul.
 
-The routing stays on the GPU, so a pass synchronises only once, and a MoE draft model can run in CUDA graphs.
+The routing stays on the GPU, so a pass synchronises only once, and a MoE draft model can run in CUDA graphs. A
+token's results are added in a fixed order, so the same batch always gives the same bits.
 """
 
 import math
