@@ -2,7 +2,7 @@
 
 Invariants:
 
-- A file holds an image's data URL or a text file's text, in UTF-8. It is completely written before a conversation
+- A file holds an image's data URL or a text file's text, in UTF-8. It is synced to disk before a conversation
   refers to it, and is checked against its digest before it is used.
 - A file is deleted only if its name is its content's digest, and nothing in the conversations' folder has referred to
   it for `UNUSED_GRACE_S`.

@@ -59,6 +59,7 @@ def _match_formula(text: str, start: int, end: int) -> re.Match[str] | None:
 
 
 def find_formulas(text: str) -> list[re.Match[str]]:
+    """Return the formulas in one line of text."""
     formulas = []
     position = 0
     while sign := _DOLLAR_OR_ESCAPE.search(text, position):

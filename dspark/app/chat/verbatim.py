@@ -2,7 +2,7 @@ r"""Keeps Markdown from consuming parts of the paths, globs, regular expressions
 
 CommonMark would drop a backslash of `C:\me\.ssh`, the asterisks of `COUNT(*)` and the brackets of `calls[0](x)`. These
 markdown-it rules treat such a character, a *sign*, as markup only where it is unlikely to be anything else. A stray
-sign misleads less than a missing sign. Each pattern below is matched against the text around one sign, in which `_HERE`
+sign misleads less than a missing sign. Most patterns below are matched against the text around one sign, where `_HERE`
 replaces the sign. The rules need no space beside emphasis, since Chinese, Japanese and Korean have none.
 
 The web chat has the same rules in `dspark_spark/ui/verbatim.mjs`. `tests/support/markdown_examples.toml` tests both.

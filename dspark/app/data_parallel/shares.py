@@ -41,8 +41,8 @@ def divide_cores(
 ) -> list[list[int]]:
     """Return the logical CPUs of each replica. No two replicas share a physical core.
 
-    Each gets consecutive cores, sorted by their NUMA nodes. So if the nodes divide evenly among the replicas, or the
-    reverse, a replica gets whole nodes or stays within one. Linux then allocates its memory there.
+    Each gets consecutive cores, sorted by their NUMA nodes. So if nodes of equal size divide evenly among the replicas,
+    or the reverse, a replica gets whole nodes or stays within one. Linux then allocates its memory there.
     """
 
     def numa_node(core: topology.PhysicalCore) -> int:

@@ -61,7 +61,7 @@ def serve(
         endpoint = replace(endpoint, serves_embeddings=True)
     held_ports = HeldPorts()
     replica_ports = [held_ports.hold(LOOPBACK, 0, shared=True) for _ in prepared.shares]
-    held_ports.hand_over()  # the ports stay reserved, and the replicas can now listen on them
+    held_ports.hand_over()  # the replicas can now listen on the ports, which on Linux stay reserved
     commands = []
     for replica_index, (share, port) in enumerate(zip(prepared.shares, replica_ports, strict=True)):
         words = options.replica_arguments(arguments, replica_index, port, share, deployment.model, answers_folder)

@@ -4,6 +4,7 @@ The worker gets the inputs that vLLM's own drafter got in a recording, and their
 are the tokens, the *taps* (the target's hidden states), and each round's *anchor*, which is the last committed token.
 
 This needs no model files: `worker_check` has put the sizes and identities from the handshake into the report's `facts`.
+The replay takes (*leases*) one of the worker's request slots.
 """
 
 import secrets

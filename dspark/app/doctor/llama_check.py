@@ -23,7 +23,7 @@ from dspark.targets.source import open_target
 
 Rows = NDArray[np.float32]
 TOLERANCE = 0.1
-"""The largest error relative to the norm of a token's results. It is wide, since activations are rounded to 8 bits."""
+"""The largest error relative to the norm of a token's results. CPUs round activations to 8 bits, GPUs to 8 or 16."""
 SIZES = {
     "block_count": 2,
     "embedding_length": 256,

@@ -101,7 +101,8 @@ def _add_engine_choice(report: MachineDiagnosis, path: Path, options: ModelEngin
         return
     report.choices["engine"] = engine.name
     _add_chat_format(report, source)
-    if state_bytes := engine.description.slot_bytes:  # a recurrent state, which can outweigh the KV cache
+    # With many slots, their recurrent states or sliding windows can outweigh the rest of the KV cache.
+    if state_bytes := engine.description.slot_bytes:
         bytes_per_token = engine.description.position_bytes
         report.choices["cache"] = (
             f"{bytes_per_token / 1024:,.1f} KiB a token, and {state_bytes / 1024**2:,.1f} MiB a slot for its state"

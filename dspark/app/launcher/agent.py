@@ -29,6 +29,7 @@ ORPHAN_GRACE_S = 1.0
 """The time between SIGTERM and SIGKILL for roles whose launcher is gone."""
 KILL_WAIT_S = 10.0
 MAX_LINE_BYTES = 1 << 15
+"""The length at which a line of a role's output is split."""
 MAX_QUEUED_LINES = 10_000
 """The roles' output is dropped while this many messages to the launcher are unacknowledged."""
 
@@ -153,9 +154,8 @@ class Agent:
         child = self._children[number] = GuardedProcess(words, env, self._lock.fileno())
 
         def on_line(line: str) -> None:
-            if (
-                self._session.backlog < MAX_QUEUED_LINES
-            ):  # a network outage must neither block the role nor fill the memory
+            # A network outage must neither block the role nor fill the memory.
+            if self._session.backlog < MAX_QUEUED_LINES:
                 self._session.send({"process": number, "line": line})
 
         def on_exit(code: int) -> None:
@@ -170,7 +170,7 @@ class Agent:
             child.stop(grace_s)
 
     def _inspect(self, python: str, env: dict[str, str], questions: AgentMessage) -> object:
-        """Check this host by running `inspection` in a new process, which has the same packages as a new role."""
+        """Run `inspection` in a new process, which has the same packages as a new role, even after an upgrade."""
         assert self._lock is not None
         program = [os.path.expanduser(python), "-P", "-m", "dspark.app.launcher.inspection"]
         argv = [*program, json.dumps(questions), str(protocol.VERSION)]

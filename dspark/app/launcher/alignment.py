@@ -22,7 +22,10 @@ if TYPE_CHECKING:
 
 
 async def align_at_launch(shared: ClusterContext) -> None:
-    """Restart the replicas that have chosen a longer context or a wider KV type than others. Raises UserError."""
+    """Restart the replicas that have chosen a longer context or a wider KV type than others.
+
+    This runs before any replica gets requests. Raises UserError.
+    """
     common_settings, misaligned = find_misaligned(shared.runners)
     if misaligned:
         shared.say(describe_restart(common_settings, misaligned))

@@ -6,7 +6,7 @@ from dspark.process.health.progress import MAX_TICK_S
 
 
 class AwakeClock:
-    """A monotonic clock that treats any gap of more than `MAX_TICK_S` between two readings as a suspension."""
+    """A monotonic clock that counts at most `MAX_TICK_S` between two readings, so it must be read more often."""
 
     def __init__(self) -> None:
         self._read_at_s = time.monotonic()

@@ -46,7 +46,7 @@ class ClusterChanges:
 
     @property
     def getting_first_drafter(self) -> list[ReplicaMatch]:
-        """The groups that go from the default drafter to a named drafter. They may have to restart for it."""
+        """The groups that go from the default drafter to a named drafter. Preflight decides if they must restart."""
         unchanged = [match for match in self.matches if not match.differences]
         return [match for match in unchanged if _gets_first_drafter(self.cluster, match.replica, match.runner)]
 
@@ -79,7 +79,7 @@ class ClusterChanges:
         return [runner for runner in other_runners if wanted_ports & _held_ports(self.cluster, runner)]
 
     def describe_larger_shares(self) -> list[str]:
-        """Warn of running replicas that keep their share of a host's cores and RAM although more replicas come."""
+        """Return a warning for each service whose running replicas keep too large a share of their host."""
         warning_by_service = {}
         for match in self.matches:
             service = match.runner.replica.service

@@ -20,7 +20,8 @@ class HeldPorts:
     def hold(self, address: str, port: int, shared: bool) -> int:
         """Reserve `port`, or any free port for 0, and return it. Raises UserError.
 
-        `shared` says that the process will bind with SO_REUSEADDR. Otherwise the port is held only until `hand_over`.
+        `shared` says that the process will bind with SO_REUSEADDR. Only then, and only on Linux, does the port stay
+        reserved after `hand_over`.
         """
         try:
             if shared and sys.platform == "linux":

@@ -1,6 +1,6 @@
 """Tells an agent whether its launcher is alive, while the launcher is suspended or after it has died.
 
-The *agent* is the process through which `dspark launch` controls a host. For each agent, the launcher starts a lifeline
+The *agent* is the process through which `dspark launch` controls a host. Each connection to an agent has a lifeline
 process, which writes single bytes into the agent's stdin. It runs in a separate POSIX session, so Ctrl-Z does not stop
 it. Its own stdin is a pipe that only the launcher holds.
 

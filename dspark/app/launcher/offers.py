@@ -84,7 +84,7 @@ def with_one_model_name(cluster: ClusterSpec) -> ClusterSpec:
     target = offers[0].target
     # ORG/NAME may also be a relative path, in which case clients know the model by NAME.
     names = tuple(dict.fromkeys((_derive_model_name(target), _name_after_path(target))))
-    if target == "embedded":  # the built-in demo model has no path
+    if target == "embedded":  # this name is never a path
         names = names[:1]
     renamed_groups = {group.name: replace(group, options={**group.options, _NAMES_OPTION: names}) for group in groups}
     return replace(cluster, services={**cluster.services, **renamed_groups})
@@ -146,7 +146,7 @@ def _unique(texts: Iterable[str]) -> list[str]:
 def _derive_model_name(target: str) -> str:
     """Return the name under which dspark serves a target, as far as that shows without its files.
 
-    Only the host can follow a symbolic link, or tell a relative path from a name on the hub. It is asked later.
+    Only the host can follow a symbolic link, or tell a relative path from a name on the hub. Preflight asks the host.
     """
     if target == "embedded":
         return "smollm2-135m-instruct"

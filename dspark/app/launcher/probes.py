@@ -87,7 +87,7 @@ def request_token(url: str, key_file: str | None, allowed_host: str | None, time
     send, and `key_file` has the server's API keys.
     """
     if (headers := _make_headers(key_file, allowed_host)) is None:
-        return True  # only hashes of the keys are known, so no request can be made
+        return True  # only hashes of the keys are known, so no request can be made; preflight has warned of that
     status, answer = _request(url, "/v1/models", timeout_s, headers)
     if status == 200 and http_client.is_embedding_card(answer["data"][0]):
         card = answer["data"][0]

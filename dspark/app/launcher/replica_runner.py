@@ -47,7 +47,7 @@ class ClusterContext:
         links: the link to each host's agent, by the host's name.
         say: takes a line for the launcher's log.
         log: takes a role's name and a line of its output.
-        backend_watchers: an event for each router's runner, which is set when the router's backends change.
+        backend_watchers: an event for each router's runner, which `wake_routers` sets and that runner clears.
         salt: makes the fingerprints of API keys useless outside this launch.
         router_secret: the secret of this launch's routers and verifiers.
         remedy: what to tell the user about inconsistent replicas, if there is no cluster file to change.
@@ -83,14 +83,14 @@ class ReplicaRunner:
         replica: this replica in that layout.
         name: its name in the latest cluster file. It can change when other replicas come or go.
         pools: the pools that this group uses now.
-        listed: whether it is offered new work: a worker by the groups' workers files, and a group by the router.
+        is_listed: whether it is offered new work: a worker by the groups' workers files, and a group by the router.
         backend_id: its number as a router backend, or None if it is not behind a router.
         routed_address: the URL at which the routers reach its current processes. Its port differs from that of
             `address` if they were started while the replica that they replace still had that port.
         is_admitted: whether its current processes passed the `consistency` check. If not, `objection` says why.
-        admitted_profile: its `profile` when it last passed that check. It is kept across restarts.
+        admitted_profile: its `profile` when it was last admitted. It is kept across restarts.
         withdrawn_s: the monotonic time at which it began to drain, or None.
-        why: the reason of its last failure.
+        failure_reason: the reason of its last failure.
         engine: what a group reported about itself and its workers at the last health check.
     """
 

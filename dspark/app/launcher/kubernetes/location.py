@@ -1,6 +1,6 @@
-"""Reads only the name, Kubernetes context and namespace from a cluster file.
+"""Reads only the keys `name`, `backend` and `kubernetes` of a cluster file, which say where its cluster runs.
 
-So `dspark status` and `dspark stop` work even while the rest of the file is invalid.
+So `dspark status` and `dspark stop` work even while other keys are invalid.
 """
 
 import os

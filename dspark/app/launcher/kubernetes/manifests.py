@@ -79,7 +79,10 @@ VOLUME_GROUP_ID = 1000
 """The group id that owns the models' volume. Any number would do, since every container of a pod gets it."""
 _GENERATED_NAMES = (generated_keys.LINK_SECRET, generated_keys.API_KEY, generated_keys.ROUTER_SECRET)
 _REFERENCE_DOLLAR = "\0"
-"""Stands for `$` in the `$(VARIABLE)` references that Kubernetes is to expand. `_escaped` escapes all other `$`."""
+"""Stands for `$` in the `$(VARIABLE)` references that Kubernetes is to expand. `_escaped` escapes all other `$`.
+
+No argument can contain this character.
+"""
 _POD_SITE = HostSite(f"{_REFERENCE_DOLLAR}(POD_IP)", WORKERS_FOLDER, directory=MODELS_FOLDER)
 _ANSWERS_FOLDER_SCRIPT = '[ "$DSPARK_REPLICA" = 0 ] || set -- "$@" --answers-folder "$0-$DSPARK_REPLICA"; exec "$@"'
 """A script that runs its arguments, and appends the replica's number to the folder in $0 unless that number is 0."""

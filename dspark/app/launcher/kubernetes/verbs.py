@@ -1,7 +1,7 @@
 """Implements `dspark launch`, `apply`, `status`, `logs`, `stop` and `restart` for Kubernetes, through kubectl.
 
 Kubernetes supervises the pods, so nothing of the launcher keeps running. Labels and annotations say what a cluster
-consists of, so any operator can run these commands. With the local *record*, they need no cluster file as an argument.
+consists of, so any operator can run these commands. The local *record* only saves naming the cluster file.
 A *namesake* is a running cluster of the same name in another place, and a *workload* is an object that owns pods.
 """
 
