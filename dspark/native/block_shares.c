@@ -12,8 +12,8 @@
  * The token must be emitted with the mass w a in total. Its "share" K c w' is the part that comes from being drafted
  * and accepted. The rest, w a - K c w', is its mass in the residual distribution, which is sampled after a rejection.
  *
- * The inputs are checked so that no value exceeds 2**120. If the compiler has no 128-bit integers, the functions return
- * REFUSED, and the caller (dspark/native/kernels.py) falls back to Python. */
+ * The inputs are checked so that no value exceeds 2**120. If the compiler has no 128-bit integers, both functions of
+ * block verification return REFUSED, and the caller (dspark/native/kernels.py) falls back to Python. */
 
 #include "rows.h"
 

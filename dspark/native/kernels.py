@@ -45,7 +45,7 @@ class NativeDraftSource(Structure):
 
 
 def share_rows(run: int, threads: int) -> None:
-    """Compute each target distribution with `threads` threads from now on. The results do not change.
+    """Compute each target distribution with `threads` threads from now on, with bit-identical results.
 
     `run` is the address of `dspark_threadpool_run`, which runs work on the forward pass's thread pool.
     """

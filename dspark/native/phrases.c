@@ -35,7 +35,8 @@ enum {
     FEATURES = 28, /* the MLP's input size */
     HIDDEN = 32,   /* the MLP's hidden size */
     OUTPUTS = 4,   /* the logit change for greedy and for sampled requests, then the confidence logit for each */
-    /* The terms bound the distinct next tokens from the network, from search_text() and from the corpus. */
+    /* The terms bound the distinct next tokens from the network, from search_text() and from the corpus. The text
+     * gives MATCHES_PER_ORDER, and at most MAX_MATCH_TOKENS longest matches. */
     MAX_CONTINUATIONS = NETWORK_CANDIDATES + 2 * MATCHES_PER_ORDER + ORDERS * MATCHES_PER_ORDER
 };
 /* Features take a logit relative to the largest one, and clamp it to this minimum. */

@@ -126,7 +126,7 @@ static void add_candidates(const float *values, int64_t first, uint32_t mask, in
     }
 }
 
-/* Move the k largest keys to the front, in order, and return their number. `k` is below `length`. */
+/* Move the k < length largest keys to the front, in their order, and return their number. It needs scratch[length]. */
 static int64_t keep_largest(uint64_t *keys, int64_t length, int64_t k, uint64_t *scratch)
 {
     int64_t kept = 0;

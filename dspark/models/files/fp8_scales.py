@@ -15,7 +15,7 @@ from dspark.models.families.quantization_config import BlockSize
 _MAX_FP8 = 448.0
 _MAX_FP16 = 65504.0
 _FP16_UNDERFLOW_BOUND = 2.0**-12
-"""If a matrix's largest weight is below this, most are subnormal in fp16, and keep fewer bits than in bf16."""
+"""If the scales allow no weight above this, most weights are subnormal in fp16, and keep fewer bits than in bf16."""
 
 
 @dataclass(frozen=True, slots=True)

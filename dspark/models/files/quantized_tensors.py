@@ -10,7 +10,9 @@ has only its header, with zeros for all data, still gives the formats and shapes
 - NVFP4 is reordered into GGUF's blocks, so a checkpoint decodes as fast as its GGUF.
   A tensor-parallel rank whose share divides a block of 64 weights keeps its part of that matrix in fp32.
 - FP8 is widened to fp16 without loss, unless its scales must be multiplied in: per row, per block, or in an embedding.
-  The products are rounded to fp16, or to bf16 if they are outside fp16's range. A MoE router stays in fp32.
+  The products are rounded to fp16, or to bf16 if the scales allow weights above 65,504, or none above 2^-12.
+  A MoE router stays in fp32.
+- While a MoE model loads, its experts' scales take 4 bytes for each row, which is 126 MB for Qwen3.6-35B-A3B.
 
 A module's tensors may be in different shards. They have these names:
 

@@ -5,6 +5,9 @@ A weight is `(quant - 1) * scale`. Each function takes blocks as uint8 [blocks, 
 
 Q2_0 has 64 weights in 18 bytes, PQ2_0 has 128 in 34, and PTQ1_0 has 128 in 28. All can hold the same weights, and then
 give identical logits. Only Q2_0 is tested against llama.cpp, which does not read the others.
+
+The packed engine merges Q2_0's scales in a matrix whose pairs of scales are all equal. The memory plan counts every
+scale, which is up to 6 % too much.
 """
 
 import numpy as np

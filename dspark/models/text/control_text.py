@@ -55,7 +55,7 @@ class _CoveredText(str):
 class ControlText:
     """Covers and uncovers control tokens in messages.
 
-    `special` are the tokenizer's special tokens. `flagless` are markers, such as `<think>`, that lack that flag.
+    `special` are the tokenizer's special tokens. `flagless` are markers, such as `<think>`, not flagged "special".
     The flagless markers include some models' turn markers, but also markers that models write into visible text. So
     they are covered only in the messages of users and tools.
     """

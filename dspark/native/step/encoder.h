@@ -43,7 +43,7 @@ typedef struct {
 } float_rows;
 
 typedef struct encoder_pass encoder_pass;
-/* In an encoder's stage, `ctx` has only the thread's index and the work queues, for the loops of stages/tasks.h. */
+/* In an encoder's stage, `ctx` has only the thread index and count and the work queues, for stages/tasks.h. */
 typedef void encoder_stage(const encoder_pass *pass, const thread_context *ctx);
 
 struct encoder_pass {
@@ -208,7 +208,7 @@ static void attend_in_sequences(const encoder_pass *pass, const thread_context *
         const attention_scratch scratch = alloc_attention_scratch(&memory, head_dim, token_count);
         for (int64_t position = 0; position < token_count; position++) {
             const float *key = row_of(pass->projected, first_row + position) + args->hidden_size + column;
-            /* Prefetch the query, key and value eight rows ahead, which is too far for the hardware prefetcher. */
+            /* Prefetch the query, key and value of a later row. Rows are too far apart for the hardware prefetcher. */
             for (int part = -1; part <= 1; part++)
                 for (size_t offset = 0; offset < head_bytes; offset += CACHE_LINE_BYTES)
                     __builtin_prefetch((const char *)(key + 8 * pass->projected.stride + part * args->hidden_size) +

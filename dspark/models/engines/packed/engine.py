@@ -84,7 +84,7 @@ class PackedEngine(DecoderEngine):
         self.description = ModelDescription.of_decoder(self._config, self._kv_bytes, compiled=True)
         self.dtype = options.dtype
         self.kernels = best_instructions()
-        # Existing prefix files have this string in their keys, so it must not change. Raise `arithmetic.VERSION`.
+        # Existing prefix files have this string in their keys, so it stays. Raise `arithmetic.VERSION` instead.
         self.layout = "packed 16, panels of 16"
         if source.config.hadamard_rotation:  # dspark 0.6.0 ignored the rotation, so its cached prefixes are wrong
             self.layout += ", Hadamard rotation"

@@ -44,7 +44,8 @@ Its rounding would change which positions a token attends to.
 def _list_int8_matrices(head: StoredTensor) -> frozenset[str]:
     """Return the matrices whose activations have 8 bits.
 
-    A Q8_0 LM head keeps 16 bits. It would cause a third of the logits' error, which only such precise weights reveal.
+    A Q8_0 LM head keeps 16-bit activations. With 8 bits it would cause a third of the resulting error in the logits,
+    which matters only with such precise weights.
     """
     return _PROJECTIONS if packed_kind(head) == gguf.GGMLQuantizationType.Q8_0 else _PROJECTIONS | {"head"}
 

@@ -1,4 +1,4 @@
-"""Builds the attention mask and the RoPE positions with which the packed (CPU) engine verifies a tree of drafts."""
+"""Builds the attention mask and the RoPE positions with which the packed (CPU) engine runs a drafter's token tree."""
 
 from collections.abc import Sequence
 

@@ -5,7 +5,7 @@ To *pack* a matrix is to reorder it into *panels*: groups of outputs that are in
 `StoredTensor.packed_kind` names another format. Packing is about as quick as reading, so nothing is cached on disk.
 
 A file is packed in pieces, and each piece's mapped pages are then released, so that the weights are never in memory
-twice. The disk reads ahead meanwhile. An MoE expert that must be converted or copied first is never split into pieces.
+twice. The disk reads ahead meanwhile. A piece is a whole MoE expert if that is larger and must be converted first.
 """
 
 import math

@@ -3,7 +3,7 @@
  *
  * Queries and softmax weights are quantised to int16 too. All scales are coarse enough that an int32 sum cannot
  * overflow over a whole head or split. So each sum is exact and is scaled only once, and a masked position adds zero. A
- * query's quants depend only on its own scores, so its result does not depend on the other queries.
+ * query's quants depend only on its own scores, so its result is bit-identical in any batch.
  *
  * A *split* is KV_SPLIT consecutive positions of the sequence. A *quant* is a quantised integer. A *tile* of queries is
  * multiplied at once with a *panel*, which is PANEL_COLUMNS keys, or as many dimensions of the values.

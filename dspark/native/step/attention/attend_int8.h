@@ -3,7 +3,7 @@
  *
  * Queries and softmax weights are quantised to int8 too, with one scale per BLOCK of dimensions or positions. Blocks of
  * positions begin at multiples of BLOCK in the sequence, and a masked position has the weight zero. So a query's
- * quants, and therefore its result, do not depend on the other queries.
+ * quants, and therefore the bits of its result, do not depend on the other queries.
  *
  * On x86, one operand of an int8 dot product must be unsigned. Keys are therefore stored with an offset, like Q8_0
  * weights. Values stay signed, because softmax weights are never negative.
@@ -34,7 +34,7 @@
 enum { KEY_SIDE, VALUE_SIDE };
 
 /* Set `acc` to the integer dot products of one `part` of a block. That is the whole block, or half of it where the
- * accumulators have only 16 bits (PARTS_PER_BLOCK). For keys, they start at a value that cancels the keys' offset. */
+ * accumulators have only 16 bits (PARTS_PER_BLOCK). For keys with an offset, they start at a value that cancels it. */
 INLINE void dot_kv_block_part(const int ROWS, const int SIDE, const char *block, const activation_block *x_block,
                               int part, prefetch_stream *stream, vec_i32 acc[][2])
 {

@@ -22,10 +22,10 @@
  *   int8    4 bytes   | p0d0 p1d0 p2d0 p3d0 | p0d1 .. p3d1 | ...     | p4d0 .. p7d0 | ...
  *
  * An int8 cache has an fp32 scale for each key and each value, in separate arrays. With UNSIGNED_WEIGHTS, its panels of
- * keys hold value + 128. An int16 cache stores its scales in the low bits of two elements (kv_int16.h).
+ * keys hold the signed byte + 128. An int16 cache stores its scales in the low bits of two elements (kv_int16.h).
  *
  * A sliding-window layer may use a ring buffer, which is a whole number of panels. A position then keeps its lane and
- * its place in every sum, so no result depends on where the ring wraps.
+ * its place in every sum, so results are bit-identical wherever the ring wraps.
  *
  * Models with block-sparse attention read scattered positions, and so store keys and values row-major instead:
  *

@@ -14,7 +14,8 @@
 #include "../simd/sums.h"
 #include "../simd/vector_math.h"
 
-/* At this size, the scores fit in the L1 cache. It affects rounding, so a change needs a new `arithmetic.VERSION`. */
+/* At this size, a tile's scores fit in the L1 cache. It affects rounding, so a change needs a new
+ * `arithmetic.VERSION`. */
 #define KV_SPLIT 512
 /* Block-sparse attention reads fewer positions per row, so its splits are shorter to keep several threads busy. */
 #define SPARSE_KV_SPLIT 256

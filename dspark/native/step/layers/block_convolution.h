@@ -6,7 +6,7 @@
  *
  *   out[t, i] = the sum over b of in[t - b, i] * (base[side, b, i] + projection(h[t])[side, b, i / group_size])
  *
- * No sum runs across features, so results do not depend on the vector width. Tensor parallelism is not supported.
+ * No sum runs across features, so results are bit-identical at any vector width. Tensor parallelism is not supported.
  *
  * A *row* is one token of the batch. A *stage* is a parallel step that all threads run, with a barrier after it.
  */

@@ -71,7 +71,7 @@ static void project_delta_columns(const thread_context *ctx, range part)
     }
 }
 
-/* Stage: compute the projections qkv and z, and also b and a unless the model has a Hadamard rotation. */
+/* Stage: compute the projections qkv and z, and also b and a unless qkv has a Hadamard rotation. */
 static void delta_net_input_projection(const thread_context *ctx)
 {
     project_delta_columns(ctx, (range){0, delta_columns_of(&current_layer(ctx)->delta).width});

@@ -7,7 +7,7 @@
  *   moe_combine              add the weighted outputs and the shared expert's to the residual stream
  *
  * A *choice* is one pair of a row and a selected expert. Each choice has its own output buffer, and a row's outputs are
- * added in the order of its router logits. So its result depends neither on the other rows nor on the threads.
+ * added in the order of its router logits. So its result is bit-identical with any other rows and any threads.
  *
  * A *stage* is a parallel step that all threads run, with a barrier after it. A *row* is one token of the batch. A
  * *tile* is up to TILE_ROWS rows (tokens) that are multiplied at once.

@@ -79,7 +79,7 @@ static void qkv_projection(const thread_context *ctx)
         {&layer->k, layer->k_norm, query_columns},
         {&layer->v, layer->v_norm, query_columns + layer->k.out_features},
     };
-    /* A thread's task is a whole head if it is normalised or stored as integers, and otherwise one panel. */
+    /* A task is one panel, unless a norm, an integer scale or a key that is also the value needs the whole head. */
     const int needs_whole_heads =
         layer->q_norm || layer->v_norm || !layer->v.out_features || ctx->cache->scales || ctx->cache->is_int16;
     const int64_t task_width = needs_whole_heads ? head_dim : PANEL_COLUMNS;

@@ -19,7 +19,7 @@
 #include "weight_prefetch.h"
 
 /* A block is summed in one part of 32 inputs, or in two parts of 16. It needs two if each half has its own scale, or if
- * weights above 16 could overflow an int16 accumulator over the whole block. */
+ * quantised weights above 16 could overflow an int16 accumulator over the whole block. */
 #ifdef INT16_ACCUMULATORS
 #define HAS_LARGE_QUANTS(LAYOUT)                                                                                       \
     (low_bits(LAYOUT) + high_bits(LAYOUT) > 4 || (LAYOUT) == FORMAT_IQ4_NL || (LAYOUT) == FORMAT_IQ4_XS)

@@ -2,7 +2,7 @@
  * one panel (see weight_layout.h). Attention uses it too, with keys or values as the weights.
  *
  * Parameters in capitals are constants after inlining. Each output is summed in the order of the inputs, so a row's
- * result does not depend on the other rows.
+ * result is bit-identical with any other rows.
  *
  * A *tile* is up to TILE_ROWS rows (tokens) that are multiplied at once. A *panel* is PANEL_COLUMNS columns (output
  * features), interleaved with one per SIMD lane.

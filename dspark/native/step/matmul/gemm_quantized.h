@@ -3,8 +3,8 @@
  * those of gemm_ternary.h. With int8 activations, it leaves Q4_K and Q6_K to gemm_k_quants.h.
  *
  * For each block of 32 inputs, it computes exact integer dot products, multiplies them by the scales of both sides, and
- * adds them to the fp32 result. Every row goes through the same operations, so its result does not depend on the other
- * rows.
+ * adds them to the fp32 result. Every row goes through the same operations, so its result is bit-identical with any
+ * other rows.
  *
  * Parameters in capitals are constants after inlining. ROWS is the number of rows, LAYOUT the weights' layout (see
  * weight_layout.h), and INT8 says whether the activations are int8 (1) or int16 (0). It may also be INT8_CACHED, which

@@ -31,7 +31,7 @@
  *   DOT_INSTRUCTION      This is its `enum dot_instruction`, which selects the variant of the weights' layouts.
  *
  * The build sets -ffp-contract=off, so `fmadd` is the only fused operation. If the compiler could choose, a row's
- * result would depend on how many rows its kernel was specialised for.
+ * rounding would depend on how many rows its kernel was specialised for.
  */
 #ifndef DSPARK_STEP_SIMD_SIMD_H
 #define DSPARK_STEP_SIMD_SIMD_H

@@ -18,7 +18,7 @@
 
 /* A matmul takes its rows in *chunks* of about this many bytes of activations, so that they stay in the L2 cache. */
 #define CHUNK_BYTES (192 << 10)
-/* The most tiles in a chunk, which sizes a thread's buffers for their products. See `chunk_tasks`. */
+/* The most tiles in a chunk of `chunk_tasks`, which sizes a thread's buffers for their products. */
 #define MAX_CHUNK_TILES 16
 /* Gated DeltaNet applies this many rows to one part of its recurrent state, while that part is in the L1 cache. */
 #define DELTA_ROWS 8
