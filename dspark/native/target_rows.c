@@ -13,7 +13,7 @@
  * - Weights are added in the order of numpy's pairwise sum, which depends only on their number.
  *   dspark/sampling/collectives.py follows the same tree across tensor-parallel ranks.
  *
- * dspark/native/kernels.py calls the exported functions, and falls back to numpy if one returns REFUSED. */
+ * The conventions of rows.h apply. dspark/native/kernels.py calls the exported functions. */
 
 #include "rows.h"
 #include "step/scalar_math.h"

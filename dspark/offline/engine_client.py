@@ -109,7 +109,7 @@ class EngineClient:
         """Send each (key, request) as soon as the engine has room, and call `on_reply` with each key and reply.
 
         An exception cancels the running requests. The replies that have arrived by then are still delivered, and a
-        delivery that Ctrl-C has interrupted is repeated.
+        delivery that the exception has interrupted is repeated.
         """
         if os.getpid() != self._owner_pid:
             raise RuntimeError("an LLM works only in the process that created it")

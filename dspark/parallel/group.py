@@ -115,9 +115,8 @@ class RankGroup:
         Raises UserError if shm fails, or if gloo or NCCL would connect hosts on a network that is not private.
         """
         peer_socket = self.connections[0].socket
-        is_local = self._vote(
-            peer_socket.getsockname()[0] == peer_socket.getpeername()[0]
-        )  # whether all ranks are on one host
+        # Find out whether all ranks are on one host.
+        is_local = self._vote(peer_socket.getsockname()[0] == peer_socket.getpeername()[0])
         if backend == "shm" or (is_local and backend != "tcp"):
             self._shared = shared_memory.open_on_all(self.epoch, self.rank, self.size, self.step_deadline_s, self._vote)
         if backend == "shm" and self._shared is None:
@@ -163,7 +162,10 @@ class RankGroup:
         self.on_start()
 
     def excuse_silence(self, rank: int) -> bool:
-        """Return whether the step deadline is suspended: `rank` is unreachable, but no request is waiting for it."""
+        """Return whether the step deadline is suspended: `rank` is unreachable, but no request is waiting for it.
+
+        The heartbeats still end the group after their `idle_silence_s`.
+        """
         is_excused = self.heartbeats.idle_silence_s > 0 and self.heartbeats.is_silent(rank) and self.is_idle()
         if is_excused:
             self.on_excused_wait()

@@ -1,6 +1,7 @@
 """Encodes the partial sums of a tensor-parallel all-reduce in 16 bits: fp16, with a power-of-two scale for each token.
 
 Plain fp16 would overflow on the largest activations of some models. A scale per token keeps results batch-invariant.
+This module serves the torch engine. The CPU kernels have their own code, in `native/step/ranks/all_reduce.h`.
 """
 
 import numpy as np

@@ -22,7 +22,7 @@ from dspark_proto.join.session import COMPUTING_SILENCE_S
 _MAX_PLAN_BYTES = 1 << 28
 """The largest work description that rank 0 may send. It is lower here, since the machines have different owners."""
 _STAY_AWAKE_S = 0.02
-"""How long a tensor-parallel rank polls in an all-reduce before it sleeps. Waking up would slow the pass down."""
+"""How long a tensor-parallel rank polls in an exchange before it sleeps. Waking up would slow the pass down."""
 
 
 def form_ranks(

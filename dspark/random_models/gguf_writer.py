@@ -45,8 +45,8 @@ def new_gguf(
         yield writer
         writer.write_header_to_file()
         writer.write_kv_data_to_file()
-        has_announced_tensors = any(info.tensor is None for info in writer.tensors[0].values())
-        if has_announced_tensors:
+        has_declared_tensors = any(info.tensor is None for info in writer.tensors[0].values())
+        if has_declared_tensors:
             writer.write_ti_data_to_file()  # the tensors' names and shapes, without their data
         else:
             writer.write_tensors_to_file()

@@ -34,7 +34,7 @@ TEMPLATE = (
 )
 VOCAB = 256 + len(MERGES) + len(CONTROL) + len(USER_DEFINED)
 BATCH_INVARIANT_OPTIONS = ("--cache-type-k", "f32", "--cache-type-v", "f32", "--flash-attn", "off")
-"""The llama.cpp options with which batching changes logits by only about 1e-6, too little to change the text."""
+"""The llama.cpp options with which batching moves logits by about 1e-6, too little to change a tiny model's text."""
 Shapes = dict[str, tuple[int, ...]]
 
 

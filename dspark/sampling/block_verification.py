@@ -30,6 +30,7 @@ Invariants:
 - Each round has fresh random numbers. A later draft affects whether an earlier draft is accepted, so numbers that an
   earlier round has used would cause a bias.
 - A single draft is verified as in ``verify.verify_ratio``, to within the floor's 2^-60.
+- The rule needs every row of the proposal before it decides, whereas ``verify_ratio`` stops at the first rejection.
 
 Source: Sun et al., "Block verification accelerates speculative decoding" (2403.10444); the integer form and the proof
 for it are ours.

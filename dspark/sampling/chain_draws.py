@@ -30,7 +30,7 @@ class ChainDraws:
     def draw(
         self, draft_source: int, anchor: int, shape: tuple[int, int], temperature: float, inputs: Sequence[int]
     ) -> tuple[list[int], PaddedRows, list[int]] | None:
-        """Return a chain's tokens, rows and confidences. Return None for dense or very wide rows, or NaN logits.
+        """Return a chain's tokens, rows and confidences. Return None for dense or very wide rows, or any NaN.
 
         `draft_source` is the address of the C `DraftSource` for the logits. `anchor` is the last committed token.
         `shape` is (number of drafts, tokens per row), and `inputs` are the `Keys.inputs` of the first draft.

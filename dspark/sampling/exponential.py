@@ -59,8 +59,9 @@ def _exponentials(values: Float64s) -> Float64s:
 
 
 def reduce_range(x: Any) -> tuple[Any, Any]:
-    """Split x into n * ln 2 + r, so that exp(x) = 2**n * exp(r). ``x`` is an FP64 array of numpy or torch.
+    """Split x into n * ln 2 + r, so that exp(x) = 2**n * exp(r).
 
+    ``x`` is an FP64 array of numpy or torch, with values in [``LOWEST``, 0].
     Return exp(r), and a float whose lowest bits are n. The caller adds those to the exponent of exp(r).
     """
     shifted = x * _LOG2_E + _ROUNDING_OFFSET

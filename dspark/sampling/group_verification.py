@@ -28,7 +28,8 @@ Every pass ends with one exchange of each row's maximum. These are the further e
                              greedy token
 
 `top_p` also needs the mass of the whole row, which the ranks add in another order than one process does. So candidates
-are used only if the nucleus stays the same when that mass changes by `_ROUNDING`.
+are used only if the nucleus stays the same when that mass changes by `_ROUNDING`. Otherwise the whole row is
+fetched, as it is when more than 2,048 tokens of one rank survive, or when the row defines no distribution.
 """
 
 from collections.abc import Callable, Sequence

@@ -127,8 +127,8 @@ def process(logits: Float32s, policy: SamplingPolicy, state: EditState | None = 
 def target_row(logits: Float32s, policy: SamplingPolicy, state: EditState | None = None) -> Int64s:
     """Return p at one position, as tickets int64[V]. Raises LogitsError for NaN, +inf, or no finite logit.
 
-    This is a faster way to compute ``target_tickets(process(logits, policy, state))``. With XTC the two results differ
-    by the rounding of a logarithm, which is avoided here because its last bit depends on the machine.
+    This equals ``target_tickets(process(logits, policy, state))`` bit for bit, and is faster. Only with XTC do the two
+    differ, by the rounding of a logarithm, which is avoided here because its last bit depends on the machine.
     """
     if policy.temperature == 0:
         return one_hot_tickets(logits.size, greedy_token(logits, state))
@@ -238,7 +238,7 @@ def _survivors(logits: Float32s, scaled: Float64s, policy: SamplingPolicy) -> In
     survivors: Indices | None = None
     if policy.min_p > 0:
         survivors = np.flatnonzero(scaled >= portable_math.log(float(policy.min_p)))
-    if 0 < policy.top_k < logits.size:
+    if 0 < policy.top_k < logits.size:  # top_k can use the unscaled logits, since the temperature keeps their order
         survivors = _select_survivors(survivors, top_indices(_survivor_values(survivors, logits), policy.top_k))
     if policy.top_p < 1:
         survivors = _select_survivors(survivors, _nucleus(_survivor_values(survivors, scaled), policy.top_p))

@@ -34,7 +34,7 @@ class StepLoad(NamedTuple):
     """The size of a step without its drafts.
 
     `requests` counts the decoding requests, each of which commits one token in any case. `rows` counts the tokens of
-    the forward pass, so it is at least `requests`.
+    the forward pass (decode and prefill), so it is at least `requests`.
     """
 
     requests: int

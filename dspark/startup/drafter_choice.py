@@ -12,7 +12,8 @@ The first of these that is available is used:
 Invariant: a verifier and a worker that are started separately choose the same drafter, or their handshake would fail.
 So `serve`, `spark`, `worker` and the vLLM plugin all ask this module. `chosen_separately` marks that case below. The
 choice then ignores what only one side knows: its engine, whether it has llama.cpp, and earlier refusals of the hub.
-Otherwise a failed download of a sibling is remembered for a day, so that later starts do not wait for the hub again.
+Otherwise a refusal or a timeout of the hub is remembered for a day, so that later starts do not wait for it again.
+`dspark spark`, which starts no workers itself, takes the universal draft model only if it was given a worker.
 
 An *outline* is a target's config and tensors, without an engine to compute it. `say` prints a line for the user.
 """

@@ -47,6 +47,7 @@ class DrafterCost:
     """The memory that drafting takes on the target's machine, and whether the planner may drop the drafter."""
 
     workers: Sequence[Footprint] = ()
+    """One equal footprint for each local worker."""
     tap_bytes_per_token: int = 0
     """The RAM in which the verifier keeps a token's taps (hidden states for the drafter), also for a remote drafter."""
     max_tap_tokens: int | None = None
@@ -197,4 +198,5 @@ def _after_margin(left_bytes: float, margin_bytes: float) -> float:
 
 
 def _round_up_to_gib(size_bytes: float) -> float:
+    """Return the size in GiB, rounded up to two decimals."""
     return math.ceil(size_bytes / GIB * 100) / 100

@@ -64,6 +64,7 @@ def sum_usage(usages: Sequence[MemoryUsage]) -> MemoryUsage:
 
 
 def gpu_usage(model: Footprint, shape: CacheShape) -> MemoryUsage:
+    """Return what the model takes on all its GPUs together."""
     usage = _usage(model, _gpu_part(model), shape, _gpu_count(model))
     return MemoryUsage(usage.weight_bytes + _moe_cache_bytes(model), usage.kv_bytes)
 

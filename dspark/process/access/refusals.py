@@ -28,7 +28,8 @@ from dspark_proto.transports.mismatch import MISMATCHES, OTHER_SECRET
 PROBE_VOCABULARY = 1
 """`dspark check` opens with this vocabulary size, which no model has, so that a worker can tell it from a verifier."""
 PROBE_OFFER = SLOTS_MAX, IN_FLIGHT_MIN
-"""The (slots, rounds in flight) in the HELLO of `dspark check`. No verifier offers fewer rounds than slots."""
+"""The (slots, rounds in flight) in the HELLO of `dspark check`. They identify that probe even when it names real
+models, because no verifier offers fewer rounds than slots."""
 
 NO_ANSWER = "it does not answer: check that the worker is not stopped, and that both ends name the same scheme"
 NO_CONNECTION = "no connection comes about: check the host's name, the address and the firewall"

@@ -1,4 +1,4 @@
-"""Reports problems that fail no request, as the gauge `dspark:alarm` and with a log line at their start and end."""
+"""Reports problems that no request reveals, as the gauge `dspark:alarm` and with a log line at their start and end."""
 
 import logging
 import threading

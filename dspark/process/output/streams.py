@@ -43,7 +43,7 @@ def escape(text: str) -> str:
 
 
 def escape_line(text: str) -> str:
-    """Escape a text that must stay one line, such as a log message or a table cell. Line breaks are escaped too."""
+    """Escape a text with its line breaks, so that a log message or a table cell cannot forge another line."""
     return text.translate(_LINE_ESCAPES)
 
 

@@ -57,7 +57,7 @@ class ElementWriter(RawWriter):
         return {name: self._element(name, self._refer_to(node)) for name, node in listed.items()}
 
     def _unlisted_members(self, shape: ObjectShape) -> list[str]:
-        """Return the rules of properties that the schema does not list. Their closing tags may have any key."""
+        """Return the rules of unlisted properties. No grammar can make their closing tags repeat their keys."""
 
         def member(value: ShapeUnion) -> str:
             opening_tag = self._grammar.terminal(f'"<" {self._other_key(shape, _ANY_KEY)} ">"')

@@ -22,7 +22,7 @@ class SchemaGaps:
     unenforced: tuple[str, ...] = ()
     """The keywords that the grammar does not enforce."""
     ignored: tuple[str, ...] = ()
-    """The malformed keywords, which no validation covers either. Only tools that are not strict can have any."""
+    """The keywords that no validation covers either, because they cannot be read. Only non-strict tools have any."""
     checks: tuple[SchemaCheck, ...] = ()
 
     def __add__(self, other: SchemaGaps) -> SchemaGaps:

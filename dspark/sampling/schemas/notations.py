@@ -166,7 +166,7 @@ class XmlWriter(RawWriter):
             slipped = self._scalars.slipped
             return [f"{frame} {text}" for frame, scalar, kinds in scalars for text in slipped(scalar, kinds, markup)]
 
-        # Only strings get slips. After any other value, the grammar's mask leads the model to the correct tag.
+        # Only a parameter that may be a string gets slips. Elsewhere, the mask leads the model to the correct tag.
         if any(scalar.conditions is not None for _, scalar, _ in scalars):
             before_key = list_slipped_forms((self._tags.key_start,))
             before_end = list_slipped_forms(self._tags.closing)
@@ -212,7 +212,7 @@ class _XmlScalars:
         tags = self._tags
         following_text, following_tokens = self._markup.split(following)
         body = self.unquoted(scalar, kinds)
-        # Before a special token, llguidance fails on a terminal that cannot continue, so only any string is safe there.
+        # Before a special token, llguidance fails on a terminal that cannot continue. An unrestricted string can.
         if not body or (following_tokens and scalar.conditions != []):
             return []
         body = self._grammar.terminal(self._outside_cdata(body) if tags.has_cdata else body)

@@ -54,7 +54,8 @@ def _list_of(is_item: Callable[[Any], bool]) -> Callable[[Any], bool]:
 
 _COUNT_KEYWORDS = ("minLength", "maxLength", "minItems", "maxItems", "minProperties", "maxProperties")
 _NO_LIMIT = 2**24
-"""A maximum of at least this size is ignored. Generators write huge ones for "no limit", and llguidance would count."""
+"""A maximum of at least this size is ignored, because no answer is that long. Schema generators write huge maxima for
+"no limit", and llguidance would count up to them."""
 _KEYWORD_CHECKS: dict[str, Callable[[Any], bool]] = {
     "type": _list_of(lambda name: name in TYPES),
     "const": lambda _: True,

@@ -52,7 +52,7 @@ class References:
         address, _, fragment = reference.partition("#")
         fragment = unquote(fragment)
         if keyword_path[-1] != "$ref":
-            # This raises if a dynamic reference has several candidates, since its target then depends on the value.
+            # This raises if the candidates differ, since the target then depends on the way by which a value gets here.
             _unambiguous_target(self._by_dynamic_anchor[fragment], keyword_path)
         base_uri, enclosing = self._resource_around(keyword_path)
         resource: Subschema | None = enclosing

@@ -95,6 +95,7 @@ def find_problem(body: str) -> str:
 
 
 def key_matching(pattern: str) -> str:
+    """Return a terminal for the keys that contain a match of `pattern`."""
     return regex(f'"{_containing(pattern, ".*")}"')
 
 

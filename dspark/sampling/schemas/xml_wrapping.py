@@ -36,8 +36,8 @@ def parameter_kinds(schema: Schema) -> ParameterKinds:
 def choose_parameters(schema: Schema, shapes: ShapeGraph) -> ParameterKinds:
     """Return the types of the parameters that the schema names, or `WRAPPED` if XML cannot express them.
 
-    Calls that would break are always wrapped. Calls that are only enforced less than in JSON are wrapped only if the
-    notation `replaces_json`.
+    Calls that would break are wrapped. Calls that are merely enforced less than in JSON are wrapped only if the
+    notation `replaces_json`. Nested elements are never wrapped.
     """
     kinds = xml_values.kinds_of_parameters(shapes)
     if isinstance(schema.notation, str):

@@ -14,7 +14,7 @@
 #include "../common.h"
 #include "../step.h"
 
-/* Any stage may use this many threads at almost no overhead. So few find work fastest by checking every queue. */
+/* Any stage may use this many threads at almost no overhead. They find work fastest by checking every queue. */
 #define FEW_THREADS 4
 /* Each further thread must have this much to read. That takes a few microseconds, which outweighs its overhead. */
 #define MIN_BYTES_PER_THREAD (64 << 10)
