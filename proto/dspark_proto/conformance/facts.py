@@ -53,6 +53,6 @@ def drafter_parameters(facts: Facts) -> HelloParameters:
 
 
 def verifier_parameters(facts: Facts) -> HelloParameters:
-    """Return the reference verifier's handshake parameters, with dense rows and, given taps, a version 1 fallback."""
+    """Return the reference verifier's handshake parameters: dense rows and, with layer taps, a version 1 fallback."""
     versions = spoken_versions(facts.compatibility, drafter=False, allow_v1=True)
     return facts.parameters(VERIFIER_EPOCH, dense_rows=True, versions=versions, authentication=facts.authentication)

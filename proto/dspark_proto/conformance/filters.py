@@ -1,7 +1,7 @@
 """Frame filters that turn a correct peer into a *mutant*: a peer with a planted bug, to test the conformance cases.
 
-A filter gets each incoming or outgoing frame, and returns the frames to deliver instead. The functions here only build
-filters; the bugs are in `mutants`. Most filters let a frame that does not decode pass unchanged.
+A filter gets each incoming or outgoing frame, and returns the frames to deliver instead. This module plants no bug by
+itself; the bugs are in `mutants`. Most filters let a frame that does not decode pass unchanged.
 """
 
 from collections.abc import Callable

@@ -1,4 +1,4 @@
-"""Checks that a drafter with an encrypted link answers no peer that lacks the secret (REQ-ENC-3 and -4 in SPEC.md).
+"""Checks that a drafter which encrypts with the shared secret answers no intruder (REQ-ENC-3 and -4 in SPEC.md).
 
 An *intruder* sends a HELLO unencrypted, or with a CURVE or TLS key that is not derived from the secret. Ordinary
 conformance cases cannot check this, since each of them runs on a link that the drafter has admitted.

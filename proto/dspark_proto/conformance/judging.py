@@ -44,7 +44,7 @@ class TrackedSlot:
     index: int
     session: int
     generation: int  # grows with each reset of the slot
-    support: SupportPolicy  # the most entries in a row
+    support: SupportPolicy  # the most entries in a row, or 0 for dense rows
     lane: Lane  # the acceptance rule
     tokens: dict[int, int] = field(default_factory=dict)  # by position
     context_end: int = 0  # exclusive

@@ -1,7 +1,7 @@
 """Renders a conformance report as one HTML page, with a row per case and a column per tested peer and transport.
 
 Failures come first, with a hex diff of the frames. Then come skipped cases, passes with a remark, and plain passes.
-All text from the tested peer is escaped.
+*Residue* is what the tested peer leaked in a case. All text from the tested peer is escaped.
 """
 
 from html import escape

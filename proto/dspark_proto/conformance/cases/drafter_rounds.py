@@ -3,8 +3,8 @@
 In a *round*, a STEP item (family STP) asks for `depth` drafts after the *anchor*, the last committed token. It brings
 the target's hidden states (*taps*) for the new positions, and may commit the previous round (CMT). The reply has one
 *row* per draft (ROW), which is the distribution that it was drawn from (RNG). A *lane* is an acceptance rule, and a
-*key* is a slot, its generation and a round. `accept=n` commits n drafts of the previous round, and None commits
-nothing.
+*key* is a slot, its generation and a round. `accept=n` commits n drafts of the previous round (at most its
+depth), and None commits nothing.
 
 Each case gives its number, title, requirement, and the bug that it would catch. `harness` plays the verifier.
 """

@@ -41,7 +41,7 @@ def _complete_file(name: str, size: int, piece_bytes: int) -> dict[str, object]:
 
 
 def _check_file_lists(harness: JoinHarness, good: Files, bad: Sequence[Files]) -> None:
-    """Require that the guest accepts the list of files ``good``, and refuses each list in ``bad``."""
+    """Require that the guest accepts the files ``good``, and refuses each list in ``bad``, for target and drafter."""
     for files_field in ("target_files", "drafter_files"):
         task = partial(encode, "TASK", number=1, target="model")
         for files in bad:

@@ -2,8 +2,8 @@
 
 A reply is ROW frames and a COMPLETION. Each *row* belongs to one draft. It has a *record* with the drafted token, and
 *entries* of token id and probability q. Each q must be the float32 value of an integer *count* over 2^24, and the
-counts must add up to 2^24. The harness's rows have two entries. Each case corrupts one thing, and keeps the checksums
-valid.
+counts must add up to 2^24. The harness's rows have two entries. Each case corrupts one thing, and keeps the other
+checksums valid.
 
 Each case gives its number, title, requirement, and the bug that it would catch. `harness` plays the drafter, and fails
 the case on any invalid frame. `harness.drafter` is the simulated drafter process, and `harness.wire` sends raw frames.

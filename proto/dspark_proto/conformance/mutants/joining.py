@@ -44,7 +44,7 @@ def _wrap_method(cls: Any, method: str, wrapper: Wrapper) -> Joiner:
 
 
 def _suppress_error(error_text: str, fallback: Callable[[Any], object] = lambda instance: None) -> Wrapper:
-    """Return a wrapper that disables the check whose error contains `error_text`, and returns `fallback` instead."""
+    """Return a wrapper that returns `fallback(instance)` instead of raising an error that contains `error_text`."""
 
     def wrapper(original: Wrapper, instance: object, *arguments: object) -> object:
         try:
