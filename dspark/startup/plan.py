@@ -5,8 +5,8 @@ any machine. It keeps the sizes that the user has given, and chooses the others 
 while a safety margin stays free. Each candidate is a `MemoryLayout`, which knows whether it fits.
 
 A `Footprint` lists the bytes that a model needs. A *slot* holds one running request, and the *KV pool* is the KV cache
-that all slots share. A *saved state* is a snapshot of a recurrent model, from which a cached prefix can resume. A *side
-request* is a short request between two turns of a chat, such as for its title.
+that all slots share. A *saved state* is a snapshot of a recurrent or sliding-window model, from which a cached prefix
+can resume. A *side request* is a short request between two turns of a chat, such as for its title.
 
 1. Try every combination of a context up to 32K tokens, one or two slots, a place for the drafter or none, and a
    micro-batch size. Give each as many GPU layers as fit, offloading MoE experts to the host before whole layers. Take
@@ -14,7 +14,8 @@ request* is a short request between two turns of a chat, such as for its title.
 2. If the best misses a goal, rank the same combinations with an 8-bit KV cache too, unless they exceed 32K tokens.
 3. If nothing fits, take the smallest configuration, and report that it does not fit.
 4. Spend the remaining memory on some GPU layers of a draft model, a longer context, more slots and a larger KV pool.
-   Beyond 32K tokens, the KV cache keeps to the soft limit of `layout.KvBudget`, which leaves memory to other programs.
+   Beyond 32K tokens, the KV cache keeps to the soft limit of `layout.KvBudget`, which leaves memory to other programs,
+   except with llama.cpp on a GPU.
 5. Give part of the remaining RAM to the prefix cache's *RAM tier*, which holds offloaded prefixes.
 
 Whatever fits a machine also fits a larger machine, so more memory never gives a plan with a lower ranking.

@@ -161,7 +161,7 @@ class ResolvedDrafter:
 
     @property
     def tap_layers(self) -> tuple[int, ...]:
-        """The target layers to tap. A layer's number is offset by `STREAM_MEAN` to ask for the streams' mean."""
+        """The target layers to tap. The offset `STREAM_MEAN` asks for "mean" taps, so cached prefixes record that."""
         offset = STREAM_MEAN if self.tap_streams == "mean" else 0
         return tuple(layer if layer == FINAL_NORM else layer + offset for layer in self.config.target_layer_ids)
 

@@ -77,7 +77,7 @@ def read_ollama_parameters(target: str) -> dict[str, Any]:
 
 
 def _read_gguf_defaults(file: GgufContainer) -> dict[str, Any]:
-    """Return a GGUF's sampling defaults, with each fp32 value as its shortest decimal, such as 0.7."""
+    """Return a GGUF's sampling defaults, with each fp32 value as the shortest decimal, which the publisher wrote."""
     stored_defaults = file.under(_GGUF_SAMPLING_PREFIX)
     defaults = {_GGUF_KEYS.get(key, _GGUF_SAMPLING_PREFIX + key): value for key, value in stored_defaults.items()}
     return {

@@ -92,7 +92,7 @@ class CorpusSettings:
         return min(self.longest_prompt(target) + self.max_answer, target.max_context)
 
     def gap(self, prompt_tokens: int) -> range:
-        """Return the prompt's *gap*: the positions that the drafter's window excludes, whose taps are not stored."""
+        """Return the prompt's *gap*: the positions outside the drafter's window throughout the answer."""
         if self.window_tokens is None:
             return range(0)
         window = SlidingDraftWindow.with_opening(self.window_tokens)

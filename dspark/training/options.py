@@ -8,7 +8,7 @@ from dspark.models.engines.packed import quantize
 
 @dataclass(frozen=True, slots=True)
 class TrainOptions:
-    """The parsed command line. Each field is the option of the same name, which `dspark train --help` describes."""
+    """The parsed command line. Each field but `excluded` is the option of that name (see `dspark train --help`)."""
 
     output: Path
     target: str

@@ -93,7 +93,7 @@ def shard_path(directory: Path, number: int) -> Path:
 
 def write_shard(path: Path, answers: Sequence[AnsweredConversation], hidden_size: int) -> None:
     """Write conversations as one shard, atomically. `hidden_size` is the width of one tapped layer."""
-    # The stored taps form a trie, in which a row is identified by the previous position's row and by its own token.
+    # The stored taps form a trie, in which a row is identified by the previous row and by its key, usually its token.
     rows_by_parent_and_key: dict[tuple[int, int | bytes], int] = {}
     rows = []
     codes = []

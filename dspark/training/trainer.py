@@ -57,7 +57,7 @@ MAX_SAVING_TIME_SHARE = 0.1
 
 @dataclass(frozen=True, slots=True)
 class TrainSettings:
-    """The optimisation settings. A step trains `sequences * anchors` blocks. `warmup` and `decay` are fractions."""
+    """The run's settings. A step trains `sequences * anchors` blocks. `warmup` and `decay` are shares of `steps`."""
 
     steps: int
     sequences: int = STEP_SEQUENCES

@@ -61,7 +61,7 @@ def fitted_fc(
 def _collect_examples(
     initial: DrafterCheckpoint, old: TargetSource, conversations: Sequence[ShardSequence], device: str
 ) -> Iterator[tuple[Tensor, Tensor]]:
-    """Yield new taps and old context rows. Both are normalised, since a norm follows `fc`, and some taps are huge."""
+    """Yield new taps and old context rows, as unit vectors: a norm follows `fc`, and a text's first taps are huge."""
     max_positions = max(conversation.positions for conversation in conversations)
     target, _ = load_for_serving(
         old, device=device, dtype=PACKED if device == "cpu" else "bf16", max_positions=max_positions

@@ -19,7 +19,10 @@ TOKEN_BYTES: Final = DTYPE_BYTES[Dtype.INT32]
 
 @dataclass(frozen=True, slots=True)
 class BodyDescriptor(Record):
-    """The type, shape and checksum of a body, which has ``rows`` rows of ``entries`` elements each."""
+    """The type, shape and checksum of a body, which has ``rows`` rows of ``entries`` elements each.
+
+    The control's checksum protects the descriptor, so a body can be checked against it.
+    """
 
     kind: BodyKind
     dtype: Dtype

@@ -57,7 +57,7 @@ BODY_CHECKSUMS: Final[dict[Checksum, Callable[[Buffer], bytes]]] = {
 
 
 def body_checksum(kind: Checksum, data: Buffer) -> bytes:
-    """Return the checksum of one body without its padding, as 8 little-endian bytes."""
+    """Return the checksum of one body without its padding, zero-extended to 8 little-endian bytes."""
     return BODY_CHECKSUMS[kind](data)
 
 

@@ -2,7 +2,8 @@
 
 A *capture* is a `.dspcap` file of frames, which `CaptureWriter` and `CaptureReader` handle. `RecordingClient` and
 `RecordingServer` record any transport. `explain_frame` and `explain_capture` describe frames, `replay` compares a
-drafter's answers with captured answers, and `FaultProxy` is a proxy that injects faults.
+drafter's answers with captured answers, and `FaultProxy` is a proxy that injects faults. The protocol's core does not
+depend on this package.
 """
 
 from .answers import Answer, AnswerBuilder, Difference, compare

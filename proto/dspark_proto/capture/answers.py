@@ -3,8 +3,8 @@
 An *answer* is an ACCEPT, REJECT, PONG, STATS or ERROR, or a *reply* with drafts: its ROW frames and the COMPLETION.
 Unsolicited frames (credit updates, PING, DRAIN) and invalid frames are ignored.
 
-SPEC.md requires that sizes, and the fields that echo the request, are equal. Process ids, times, load and text may
-differ. The drafts and their distributions depend on the model, so they are reported separately.
+SPEC.md requires that sizes, and the fields that echo the request, are equal. The drafter's epoch, times, load and text
+may differ. The drafts and their distributions depend on the model, so they are reported separately.
 """
 
 from collections.abc import Iterator

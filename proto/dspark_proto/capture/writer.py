@@ -19,8 +19,9 @@ CAPTURE_BYTES_MAX: Final = 2**30
 
 
 class CaptureWriter:
-    """Creates a capture at ``path``. ``tool`` and ``comment`` go into its header, and ``clock`` gives nanoseconds.
+    """Creates a capture at ``path``. ``tool`` and ``comment`` go into its header.
 
+    ``clock`` gives monotonic nanoseconds, and the records' times count from the capture's creation.
     ``entries`` counts the written records. Records beyond ``max_bytes`` are only counted, in ``dropped``.
     Raises ``FileExistsError`` if the file exists.
     """

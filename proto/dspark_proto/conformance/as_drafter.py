@@ -46,7 +46,7 @@ from .links import TesteeLink
 from .verdicts import CaseFailed, CaseHarness, TimedOut, Unsupported
 
 _EPOCHS = count(0x99AABBCCDDEEFF00, 0x10000)
-"""The random-looking ids of the simulated drafter processes. Each case gets a new id, since a verifier may ban one."""
+"""The epochs, which identify a drafter process. Each case gets a new epoch, since a verifier may ban the last."""
 # The step deadlines are short, but long enough for a busy machine.
 VIRTUAL_STEP_DEADLINE_MS = 300
 REAL_STEP_DEADLINE_MS = 2000

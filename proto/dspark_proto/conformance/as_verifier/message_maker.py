@@ -36,7 +36,10 @@ class MessageMaker:
         return self.generation
 
     def open_message(self, slot: int = 0, **changes: Any) -> tuple[Open, Key]:
-        """Build an OPEN and its key, with a new session and generation. ``changes`` overrides the OPEN's fields."""
+        """Build an OPEN and its key, with a new session and generation. ``changes`` overrides the OPEN's fields.
+
+        The default lane is the first that both sides allow.
+        """
         self.generation += 1
         self._last_session += 1
         is_version_1 = self._handshake.negotiated.wire_version == WireVersion.V1_0
@@ -63,7 +66,7 @@ class MessageMaker:
         return tracked.tokens.setdefault(position, (3 + 7 * position) % min(97, self.facts.compatibility.vocab_size))
 
     def digest(self, tracked: TrackedSlot, end: int) -> bytes:
-        """Return the running hash of the slot's tokens before the position ``context_end``."""
+        """Return the running hash of the slot's tokens before the position ``end``."""
         return prefix_digest(
             [self.token_at(tracked, p) for p in range(tracked.context_start, end)], tracked.start_digest
         )
