@@ -86,7 +86,7 @@ class MediaReader:
         return f"[A part of the type {clip(part_type)} was left out, because you can read only {readable}.]"
 
     def read_attachments(self, message: MessageFields, path: str, role: str) -> str:
-        """Return the placeholders of the message's `images` field. As in Ollama, they go before its content.
+        """Return placeholders or notes for the message's `images` field. As in Ollama, they go before its content.
 
         Raises ApiError 400 if the message is new, and has attachments that the model cannot take.
         """

@@ -106,7 +106,10 @@ def _split_off_content(message: PlainMessage) -> tuple[PlainMessage, PlainMessag
 
 
 def move_past_content_after_calls(messages: Messages) -> Messages:
-    """Apply `move_content_after_calls` only to calls that a user message or a plain answer follows."""
+    """Apply `move_content_after_calls` only to calls that a user message or a plain answer follows.
+
+    Some templates drop the content of such earlier calls.
+    """
     finished_count = 0
     for count, message in enumerate(messages, 1):
         if message["role"] in ("user", "assistant") and "tool_calls" not in message:
@@ -115,7 +118,10 @@ def move_past_content_after_calls(messages: Messages) -> Messages:
 
 
 def insert_missing_answer(messages: Messages) -> Messages:
-    """Insert an answer before a user message that follows a call or result. Mistral's templates refuse an empty one."""
+    """Insert an answer before a user message that follows a call or result.
+
+    The answer has text, because Mistral's newer templates refuse an empty answer.
+    """
     fixed = messages[:1]
     for previous, message in pairwise(messages):
         if message["role"] == "user" and (previous["role"] == "tool" or "tool_calls" in previous):
@@ -189,7 +195,7 @@ An x is a result whose id matches no call.
 """
 
 _ALL_FIXES: tuple[OrderFix, ...] = (*_SAMPLES, fill_empty_answers, merge_user_messages, write_as_transcript)
-"""All fixes in the order in which they apply. The last three have no entry in `_SAMPLES`."""
+"""All fixes in the order in which they apply. Only a request's own conversation shows a need for the last three."""
 
 
 def extend_order_fixes(

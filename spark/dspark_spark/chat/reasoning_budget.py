@@ -1,4 +1,4 @@
-"""Forces the end of a model's reasoning: at a limit on reasoning tokens, or when the model samples EOS inside it.
+"""Forces the end of a model's reasoning: at a limit on reasoning tokens, or when the model leaves it unclosed.
 
 The server forces the closing marker, and then bans the tokens that would end the output or reopen the reasoning.
 
@@ -73,7 +73,10 @@ class ReasoningBudget:
         return forced[0] if forced else token
 
     def replacing(self, token: int, ban: TokenBan | None) -> tuple[ReasoningBudget, TokenBan | None]:
-        """Return the budget and the ban after `token` is replaced. An early EOS ends the budget, and is banned."""
+        """Return the budget and the ban after `token` is replaced.
+
+        A token that would leave the reasoning unclosed, such as EOS, ends the budget and adds an `EmptyAnswerBan`.
+        """
         if self.forced or not self._leaves_unclosed(token):
             return self, ban
         spent = replace(self, tokens_left=0, forced=self._tokens_to_force(token), cut_short=True)
@@ -109,7 +112,7 @@ class ReasoningBudget:
 class EmptyAnswerBan:
     """Bans EOS and the reasoning markers until the answer has begun. It implements `TokenBan`.
 
-    `others` are the request's other bans. A ban slows sampling down, so this ban is added only after an early EOS.
+    `others` are the request's other bans. A ban slows sampling down, so this ban is added only when it is needed.
     """
 
     parser: ReasoningParser

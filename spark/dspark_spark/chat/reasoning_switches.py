@@ -25,9 +25,9 @@ _TAIL_CHARS = 16
 
 @dataclass(frozen=True, slots=True)
 class ReasoningSwitches:
-    """The reasoning variables of one chat template, with the server's `defaults` for them."""
+    """The reasoning variables of one chat template. `defaults` are all of the server's default variables."""
 
-    names: tuple[str, ...] = SWITCHES[:1]  # the switches that this template reads
+    names: tuple[str, ...] = SWITCHES[:1]  # the variables that turn reasoning on and off
     effort_name: str = _EFFORT_NAMES[0]  # the variable that takes the effort
     efforts: Mapping[str, str] = field(default_factory=dict)  # the template's value for each effort level of the APIs
     defaults: Mapping[str, Any] = field(default_factory=dict)

@@ -72,7 +72,8 @@ class KeptContexts:
     `count_cached_tokens` does not report.
 
     With `scoped`, the token digests that a worker gets are seeded with a *scope*, which isolates its prefix cache like
-    vLLM's `cache_salt`. The store's block hashes never are, since requests of two scopes can share taps.
+    vLLM's `cache_salt`. The store's block hashes never are, since requests of two scopes can share taps. Wire 2.0
+    has no scopes.
     """
 
     def __init__(
@@ -87,7 +88,8 @@ class KeptContexts:
     ) -> None:
         self.store = store
         self.opening_end = draft_window.opening if draft_window else 0
-        self.positions: Counter[str] = Counter()  # cached positions whose taps were "restored", "missed" or "dropped"
+        self.positions: Counter[str] = Counter()
+        """Counts cached positions whose taps were "restored" or "missed", and positions "dropped" from a full store."""
         self._tail = tail
         self._draft_window = draft_window
         self._worker_limit = worker_limit

@@ -51,7 +51,7 @@ class WorkerTotals:
     verified: int = 0
     accepted: int = 0
     decode_time: DecodeTime = NO_DECODE_TIME
-    """The decode time of its requests, over the steps in which they asked it for drafts."""
+    """Its requests' shares of the time of the steps in which they asked it for drafts."""
 
     def fill_in(self, status: WorkerStatus) -> WorkerStatus:
         """Return `status` with the present totals."""
@@ -116,7 +116,7 @@ class DraftLease:
     needs_restart: bool = False
     """Whether the worker must restart the context at `start`."""
     worker_cached_tokens: int = 0
-    """The number of leading positions whose taps were omitted for that reason."""
+    """The number of leading positions whose taps were omitted because of `may_resume`."""
     last_drafted_anchor: int = 0
     """The position of the last anchor that got drafts."""
     open: bool = False

@@ -42,7 +42,8 @@ class InProcessDrafter(Protocol):
     def load(self, target: Target, cache: Any, locate_request: Callable[[int], tuple[int, int] | None]) -> None:
         """Load the drafter before the engine starts, or raise UserError.
 
-        `locate_request` maps a request's id to its slot in the KV cache and its number of committed tokens.
+        `locate_request` maps a session id to the request's slot and its number of committed KV entries.
+        It returns None unless that request is decoding.
         """
 
 

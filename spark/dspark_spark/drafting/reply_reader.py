@@ -115,7 +115,7 @@ class ReplyReader:
         return validate_and_audit_all(table.tokens, table.entries, table.ids, table.q, self._vocab, chains)
 
     def _passes_audit(self, request: DraftRequest, proposal: Proposal, result: RoundProposals) -> bool:
-        """Repeat the worker's draws, and return whether they give the same tokens. Quarantine the worker if not."""
+        """Repeat the audited draws, and return whether they give the same tokens. Quarantine the worker if not."""
         if type(proposal.rows) is OneHotRows:  # each row has one token, already compared with the draft
             result.audits_passed += self._audits.count_audited(len(proposal.tokens))
             return True

@@ -122,7 +122,7 @@ class PagedTaps:
         return rows.take([blocks[i // BLOCK] * BLOCK + i % BLOCK for i in range(offset, offset + count)], axis=0)
 
     def drop(self, count: int) -> None:
-        """Release the first `count` blocks. Earlier blocks are evicted first, since a context may start late."""
+        """Release the first `count` blocks. The earliest is evicted first: a context may start late, but has no gap."""
         for block in self.blocks[:count]:
             self._store.release(block)
         del self.blocks[:count]

@@ -1,6 +1,6 @@
 """Tracks the context of each request for a drafter that reads only tokens, such as a draft model.
 
-This is the counterpart of `KeptContexts`, which stores the target's hidden states (*taps*), and has the same methods.
+This is the counterpart of `KeptContexts`, which stores the target's hidden states (*taps*).
 A request's context is its tokens from `lease.start` to `lease.context_end`. Only those bounds and their hashes change.
 """
 
@@ -13,7 +13,10 @@ from dspark_spark.drafting.scopes import Scopes
 
 
 class TokenContexts:
-    """Tracks token-only contexts. `worker_limit` is the longest context that a worker accepts, or None for no limit."""
+    """Tracks token-only contexts. `worker_limit` is the longest context that a worker accepts, or None for no limit.
+
+    A link ignores that limit for a worker that takes texts of any length.
+    """
 
     def __init__(self, worker_limit: int | None = None) -> None:
         self._worker_limit = worker_limit

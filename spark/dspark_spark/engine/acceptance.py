@@ -29,8 +29,8 @@ from dspark_spark.engine.sequence import Sequence
 class TargetRows:
     """The target's distributions after the committed tokens and 0, 1, ... drafts. `logits` is [depth + 1, vocab].
 
-    `dead_end` is the first index at which the request's edits allow no token, or depth + 1 if there is none. That must
-    not fail the request yet, since the draft before it may be rejected, or may end the text. `tickets_at` returns a
+    `dead_end` is the first index after a draft at which the request's edits allow no token, or else depth + 1. That
+    must not fail the request yet, since the draft may be rejected, or may end the text. `tickets_at` returns a
     placeholder from there on, and no token of a placeholder is committed.
     """
 

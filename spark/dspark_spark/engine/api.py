@@ -59,7 +59,7 @@ class TokenForcer(Protocol):
 class SamplingParams:
     """The sampling parameters of one request, which the endpoint has validated. Each filter is off by default."""
 
-    temperature: float = 1.0
+    temperature: float = 1.0  # 0 is greedy
     top_p: float = 1.0
     """A probability in [0, 1], where 0 keeps one token."""
     top_k: int = 0
@@ -135,7 +135,7 @@ class GenerateRequest:
     """Requests share cached prefixes only if their salts are equal."""
     prediction: tuple[int, ...] = ()
     """The tokens that the client expects much of the answer to consist of."""
-    images: tuple[PromptImage, ...] = ()
+    images: tuple[PromptImage, ...] = ()  # in ascending order of position
     resumed_ids: tuple[int, ...] = ()
     """The tokens that another replica had generated before the request moved here. The deltas begin after them."""
     resumed_replacements: tuple[tuple[int, int], ...] = ()
@@ -143,7 +143,7 @@ class GenerateRequest:
     reports_progress: bool = False
     """Whether deltas with `progress` precede the first token."""
     is_moved: bool = False
-    """Whether the request has moved here from another replica. It then goes before other requests of its priority."""
+    """Whether its stream has begun on another replica. It then goes before other requests of its priority."""
     is_admitted: bool = False
     """Whether the engine has accepted earlier choices of the same call. An `OutageError` then does not refuse it."""
     on_queue_state: Callable[[QueueState], None] | None = None

@@ -2,7 +2,7 @@
 
 Most formats are derived from the chat template (see `derivation`). Those here are written by hand, because their models
 generate variants that the template does not show, or because their calls are part of a message header. `NAMED_SYNTAXES`
-in `derivation.description` has five more hand-written formats.
+in `derivation.description` has five more hand-written formats, which also match edited templates.
 
 A *marker* is the text that begins the calls, such as `<tool_call>`. `Pieces` is a sequence of literal texts and regular
 expressions. A *notation* is the syntax of the arguments: JSON, Gemma's, Python, or the `Tags` of an XML form.

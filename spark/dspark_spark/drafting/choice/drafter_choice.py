@@ -21,7 +21,7 @@ class DrafterChoice:
 
     Another thread may set two fields:
 
-    - `machine_statuses` holds the status that each machine reports, by address. It covers machines outside the pool.
+    - `machine_statuses` holds each machine's status by address, including machines outside the pool.
     - `freed_bytes` is the memory freed by stopping the local drafter, while it is stopped.
     """
 

@@ -83,6 +83,7 @@ class CreditWatch:
                 return self._channel.refused(error)
             if not context_send.rows:
                 return self._record_no_credit()
+            # Each frame is a message of its own, because a message has a bounded number of parts.
             if not all(self._channel.send([frame]) for frame in context_send.frames):
                 return False
             end += context_send.rows

@@ -31,7 +31,7 @@ EXPLANATION_BY_LOSS_CAUSE = {
 class LinkLog:
     """The log of one link.
 
-    `is_attended` is set for a worker that this server has started or paired. Other code logs its exit, with the cause.
+    `is_attended` says that the code that started or paired the worker logs its exit, with the cause.
     """
 
     def __init__(self, address: str, now_ns: Callable[[], int]) -> None:

@@ -19,7 +19,7 @@ class HandshakeFacts(NamedTuple):
 class LinkCounts:
     """The counters behind the drafting metrics. The links of a pool share one instance."""
 
-    discards: Counter[str] = field(default_factory=Counter)  # requested drafts that never arrived, by cause
+    discards: Counter[str] = field(default_factory=Counter)  # proposals that were late, lost or invalid, by cause
     failovers: Counter[str] = field(default_factory=Counter)  # moves of a request to another worker, by cause
     proxy_restarts: Counter[str] = field(default_factory=Counter)  # lost helper processes of the RDMA transport
     respeculations: list[float] = field(default_factory=list)  # seconds from losing a worker to the next drafts

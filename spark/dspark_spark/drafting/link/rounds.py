@@ -96,7 +96,7 @@ class LinkRounds:
             self._channel.journal.late(self._deadline_ms)
 
     def expire(self, now: int) -> None:
-        """Bring the link down if a round is still awaited after its deadline. Run the connection's timers first."""
+        """Bring the link down if a round is still awaited after its deadline. Call after the connection's timers."""
         if any(now >= round_.until_ns for round_ in self.awaited.values()):
             for wire_slot in self._slots.by_wire_slot:
                 self.count_late(wire_slot)

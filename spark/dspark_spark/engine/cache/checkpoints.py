@@ -12,11 +12,11 @@ A state is saved at the ends of chat messages (`message_ends`), and:
 - at the end of the last message's last image, for another question on that image;
 - one stride before the end of a long message, for another question on its document;
 - while memory is free, before the last question and at growing distances before it, for a later edit of the chat;
-- where a prompt diverges from an earlier one, 64 tokens or more after its cache hit, for a third such prompt;
+- where a prompt diverges from an earlier one, a quarter stride or more after its cache hit, for a third such prompt;
 - before text that a client appends to its newest message only, such as a reminder, which the next turn will lack.
 
-The torch engine has neither of the first two kinds. Positions within a prompt are rounded down to a multiple of 16, or
-of the prefill chunk on torch, but not to before the end of an image.
+The torch engine has neither of the first two kinds. Positions within a prompt are rounded down to a multiple of 16, and
+on torch also of the prefill chunk, but not to before the end of an image.
 """
 
 import math
@@ -51,7 +51,7 @@ class CheckpointPolicy:
     """The prefill tokens that a state must spare a later prompt, to be worth saving where two prompts branch."""
     cuts_anywhere: bool
     """Whether a hit may end at any position, as the target's `ModelDescription` says."""
-    can_save_states: bool
+    can_save_states: bool  # whether the RAM tier is large enough for any state at all
 
     def predict_branches(self, text: CachedText, matches: Matches, hit_tokens: int) -> list[int]:
         """Return the positions of a new prompt at which later prompts are likely to branch off.

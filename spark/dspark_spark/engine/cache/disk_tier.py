@@ -95,9 +95,9 @@ class DiskTier:
         self._just_copied = False
 
     def add_request(self, sequence: Sequence) -> None:
-        """Start to load the request's hit, if any, and to store its text. Call this once it has its slots.
+        """Start to load the request's hit, if any, and to store its text.
 
-        Those are its KV cache slot and, if it drafts, its slot on a worker.
+        Call this once it has its KV cache slot and, if it drafts, its `DraftLease`.
         """
         _, text = self._cache.running[sequence.slot]
         self._writer.add_text(text)
