@@ -101,7 +101,7 @@ def new_request(data: Any, rows: bool, draft_temperature: float | None) -> Track
 
 
 class PrefixOwners:
-    """Decides which requests may share a prefix in a worker's cache: exactly those that share one in vLLM's.
+    """Decides which requests may share a prefix in a worker's cache: those that are known to share one in vLLM's.
 
     vLLM hides `cache_salt` from a speculator. But a request with a prefix cache hit begins with a KV block of an
     earlier request, its *owner*, which must have had the same salt. So this class records the owner of each first

@@ -19,7 +19,8 @@ are powers of two from 1,024 on, and widths are 1, 64, 256 or the whole vocabula
 the same integers as a CPU.
 
 Limits on a GPU: prompt lookup in a DSpark, DFlash or DeepSeek-V4 drafter searches only the last 4,096 tokens. With
-several ranks, only the sampling runs in graphs. `--stop-below` can shorten a chain only after all passes have run.
+several ranks, only the sampling runs in graphs. `--stop-below` shortens a chain only after all passes have run, and
+never one that sends its distributions.
 """
 
 import time

@@ -105,7 +105,7 @@ class WorkerLeases:
         return False
 
     def commit(self, peer: VerifierPeer, slot: int, accepted: int) -> bool:
-        """Commit the first `accepted` drafts of the last round, whose ids the verifier does not send back.
+        """Commit the first `accepted` drafts of the last round, whose ids a STEP with taps does not repeat.
 
         Return False if the state slot had to be given up, as `extend` does.
         """

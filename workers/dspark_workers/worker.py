@@ -208,7 +208,7 @@ class Worker:
     # -- drafting ----------------------------------------------------------------------------------------------
 
     def _answer(self, peer: VerifierPeer, item: StepItem, draft: ProposalBuilder) -> Iterator[None]:
-        """Reply to one step, yielding as `draft_with_pauses` does. An error fails only this step."""
+        """Reply to one step, yielding as `draft_with_pauses` does. An error fails only this step, with no repair."""
         is_large = False
         try:
             if draft.error is not None:

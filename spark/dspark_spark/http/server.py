@@ -69,7 +69,7 @@ class EndpointServer(uvicorn.Server):
         self._is_alive = is_alive
         self.on_signal: Callable[[], None] = lambda: None
         self.interruption: threading.Event | None = None
-        """An event that the parent process sets to end the drain. If it is given, a second signal is ignored."""
+        """An event by which the parent process ends the drain. If it is given, a second signal does not end it."""
         self.has_router = False
         self.inherited_port: int | None = None
         """A second port, still held by the server that this one replaces. It is opened as soon as it is free."""

@@ -1,4 +1,4 @@
-"""Ends the requests that still run after the shutdown's grace period (the *drain*) with an error event.
+"""Ends the requests that still run after the shutdown's grace period (the *drain*) with an error.
 
 Otherwise their connections would just close, and many clients mistake a broken stream for a complete answer.
 """

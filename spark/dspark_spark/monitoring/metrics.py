@@ -259,6 +259,7 @@ class ServerMetrics:
         self._generation_bumps.inc(count)
 
     def record_sent(self, count: int) -> None:
+        """Count bytes that were sent to workers."""
         self._sent_bytes.inc(count)
 
     def record_wire_drop(self, cause: str, count: int = 1) -> None:

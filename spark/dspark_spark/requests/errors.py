@@ -151,7 +151,7 @@ def bad_request(message: str, param: str | None, code: str | None = None) -> Api
 def unsupported_parameter(param: str, neutral: Sequence[object] = (), remedy: str = "") -> ApiError:
     """Return a 400 for a feature that other servers have and dspark does not.
 
-    `neutral` lists the accepted values, which have no effect. `remedy` replaces the advice to send one of them.
+    `neutral` lists the values that are accepted without effect, as null is. `remedy` replaces the advice to send them.
     """
     values = " or ".join(msgspec.json.encode(value).decode() for value in neutral or (None,))
     remedy = remedy or f"remove it or send {values}"

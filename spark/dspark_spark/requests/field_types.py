@@ -28,7 +28,7 @@ INT32_MAX = 2**31 - 1
 
 
 def at_most(max_items: int) -> Any:
-    """Return the annotation that limits a list's length, and stops its validation at the first wrong item."""
+    """Return the annotation that every validated list needs: a length limit, and a stop at the first wrong item."""
     return Field(max_length=max_items, fail_fast=True)
 
 

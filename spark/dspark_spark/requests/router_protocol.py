@@ -12,7 +12,7 @@ that they derive from the secret. So a replica needs no second port, and direct 
 checks that all replicas with that name have the same weights.
 
 **Journals.** The router adds `SECRET_HEADER` to each request. The replica then answers a stream with `JOURNAL_HEADER`,
-and ends the server-sent events of each delta (a *frame*) with one *entry*: a line in the form of an SSE comment. The
+and ends each group of server-sent events (a *frame*) with one *entry*: a line in the form of an SSE comment. The
 router forwards a frame once its entry has arrived, and keeps the entries as the stream's *journal*. So the journal
 always describes exactly what the client has received.
 

@@ -1,8 +1,8 @@
 """Converts a validated request to the engine's `SamplingParams`, and to one `GenerateRequest` for each choice.
 
 It fills in the server's defaults, truncates the prompt if asked to, and lowers `max_tokens` to the context that is
-left, which `CAPPED_HEADER` then reports. Afterwards, prompt tokens + max_tokens <= context, and min_tokens <=
-max_tokens. A *lane* is the mode in which drafts are accepted, and `ratio` is rejection sampling.
+left. `CAPPED_HEADER` tells a client that asked for more. Afterwards, prompt tokens + max_tokens <= context, and
+min_tokens <= max_tokens. A *lane* is the mode in which drafts are accepted, and `ratio` is rejection sampling.
 """
 
 import math

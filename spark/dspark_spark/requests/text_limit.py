@@ -33,7 +33,7 @@ class TextLimit:
 
     @property
     def max_tokens(self) -> int:
-        """The most tokens that one text may have. The margin covers the extra tokens at the borders of the pieces."""
+        """The most tokens of a text that is tokenized whole. The margin covers extra tokens at the pieces' borders."""
         if self.truncated_side or self.counts_only:
             return max(MIN_WIDE_LIMIT_TOKENS, 2 * self.max_context)
         return max(MIN_LIMIT_TOKENS, self.max_context + self.max_context // 8)

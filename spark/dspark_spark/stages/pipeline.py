@@ -47,7 +47,7 @@ class Pipeline:
     def choose_layers(self, engine: PackedEngine, shape: CacheShape, sizes: CacheSizes | None = None) -> list[range]:
         """Return the layers of each pipeline stage, leaving room for KV caches of this `shape`. The host's come last.
 
-        With `sizes`, the caches may shrink to fit the memory of other machines, and `cache_limits` gets the result.
+        With `sizes`, the caches grow or shrink with the memory of other machines, and `cache_limits` gets the result.
         """
         costs = engine.list_costs(shape.max_context)
         with self.group.together():

@@ -53,6 +53,7 @@ class StageRecord:
     busy_s: float = 0.0
     """Its computing time in recent passes, which decays."""
     last_pass_s: float = 0.0
+    """Its computing time in the latest pass."""
 
     @property
     def layer_s(self) -> float:

@@ -5,8 +5,8 @@ micro-batch moves on to the next pipeline stage while the host computes.
 
 Invariants:
 
-- Every request has a time limit, which is at least the group's *step deadline*. A stage that exceeds it ends the group,
-  as a dead stage does.
+- Every request has a time limit: the load deadline for measuring and loading, and otherwise at least the group's
+  *step deadline*. A stage that exceeds it ends the group, as a dead stage does.
 - A stage that sends not even heartbeats for the step deadline, while a reply is due, also ends the group. But while no
   client waits, the heartbeats' longer timeout applies.
 - A reply belongs to the oldest unanswered request on its connection, and any other message ends the group. An ended

@@ -56,7 +56,7 @@ export async function sendWhatFits(context, send) {
     } catch (error) {
       if (!TOO_LONG_CODES.includes(error.code)) throw error;
       if (context.dropOldTurns()) continue;
-      context.droppedTurns = droppedTurns; // the message itself is too long, so the history is kept
+      context.droppedTurns = droppedTurns; // dropping turns has not helped, so the history is kept
       throw new NothingLeftToDrop(`${context.describeOverflow()} ${error.message}`);
     }
   }

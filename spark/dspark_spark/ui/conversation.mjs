@@ -1,7 +1,8 @@
 // The state of one conversation: its turns, unsent prompt, model, settings and running answer. It uses no DOM.
 //
 // A turn is a prompt with its answer. `draft` is the unsent prompt, and has nothing to do with draft tokens.
-// `attempt` holds a turn while its answer is running, or after it has failed. It enters `turns` only if it is usable.
+// `attempt` holds a turn while its answer is running, or after it has failed.
+// It replaces earlier turns only once it is complete, or by `keepAttempt`.
 // Whatever the user has typed or attached stays in `draft`, `edit`, `attempt` or `turns` until the user removes it.
 
 import { EMPTY_PROMPT, isBlank, joinPrompts, promptOf } from "./messages.mjs";

@@ -22,5 +22,5 @@ round by more time than it saves.
 
 On dspark's CPU kernels, a pass advances six guesses. On torch, on llama.cpp, on several ranks, or with sliding windows
 much shorter than the context, it advances one. Models with a recurrent state do not work ahead, since they cannot undo
-a wrong guess. Nor do batches of more than two requests, since one miss delays the whole batch.
+a wrong guess. Nor does a worker with more than two requests, since one miss delays the whole batch.
 """

@@ -19,7 +19,7 @@ from dspark_workers.ahead.verifier_stats import CutRates
 from dspark_workers.chain import ChainSampler, DraftedToken, ProposalBuilder
 
 MIN_SAVED_PASSES = 0.025
-"""A pass runs only if its best draft is expected to save this many passes. Below that, the speedup is under 1 %."""
+"""The passes that a pass's best draft must be expected to save. Further passes take energy, and gain under 1 %."""
 FIRST_PASS_VALUE = 0.25
 """The saved passes credited to the pass over the sent drafts. It prepares nothing itself, but all guesses need it."""
 WORTHLESS_SURVIVAL_SHARE = 0.25

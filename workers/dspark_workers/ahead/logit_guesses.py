@@ -40,4 +40,4 @@ class LogitGuesses(GreedyGuesses):
         # The next pass overwrites the drafter's arrays.
         self._outputs[text] = deepcopy(output)
         if drafted.confidence < NEARLY_CERTAIN_CONFIDENCE:
-            self._predictions[text] = None  # the round will sample here, so the guess cannot be extended
+            self._predictions[text] = None  # the round is expected to sample here, so the guess is not extended

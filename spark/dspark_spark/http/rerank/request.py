@@ -48,7 +48,7 @@ class RerankRequest(LabelFields):
 class DocumentLimit:
     """The token limit of each document in a request. Raises ApiError 400 if the query leaves no room.
 
-    `other_tokens` counts the query and the special tokens around the pair. `max_tokens` is the model's input limit.
+    `other_tokens` counts the query and the special tokens or prompt around it. `max_tokens` is the model's input limit.
     """
 
     def __init__(self, fields: RerankRequest, other_tokens: int, max_tokens: int, *, auto_truncate: bool) -> None:
