@@ -1,7 +1,8 @@
 """The *prefix digest*: a running hash of a request's committed tokens, which is updated in O(1) per token.
 
-The verifier sends it with each request for drafts, so that a drafter notices if it holds other tokens. It is not
-cryptographic. digest_0 is 8 zero bytes, and digest_(i+1) = XXH3-64(digest_i || token_i as u32), all little-endian.
+The verifier sends it with each request for drafts, so that a drafter notices if it holds other tokens. There it covers
+every position before the anchor, the token after which drafting starts. It is not cryptographic.
+digest_0 is 8 zero bytes, and digest_(i+1) = XXH3-64(digest_i || token_i as u32), all little-endian.
 Spec: SPEC.md, section "Prefix digest".
 """
 

@@ -1,7 +1,7 @@
 """The wire protocol's errors, which say whose fault a violation is, as those of the library h11 do.
 
 ``LocalProtocolError`` is raised to a caller that asks for something that the protocol forbids. ``RemoteProtocolError``
-means that the peer's bytes are wrong. A connection only counts it, so it never leaves ``receive``.
+means that the peer's bytes are wrong. A connection counts and handles it, so it never leaves ``receive``.
 """
 
 from typing import NoReturn

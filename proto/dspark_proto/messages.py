@@ -227,7 +227,7 @@ class Row(Message):
 class Completion(Message):
     """Ends a reply. ``status`` is 0, or the :class:`ErrorCode` of a failed round (then no row counts).
 
-    ``draft_us`` is the worker's own time for the round in microseconds. It is only informative.
+    ``draft_us`` is the worker's own time for the round in microseconds, without the link's. It is only informative.
     """
 
     session: int

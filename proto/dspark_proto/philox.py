@@ -37,7 +37,7 @@ class DrawKey:
     seed: int  # 64 bits, signed or unsigned
     position: int
     round: int  # the request's round of drafting
-    resets: int = 0  # how often the request's state on the drafter has been reset
+    resets: int = 0  # the number of the slot's generations since OPEN
     choice: int = 0  # the index among the request's n completions
     domain: int = PROPOSAL
 
@@ -52,7 +52,7 @@ class DrawKey:
 
 
 def drawn(ids: Iterable[int], counts: Iterable[int], uniform: int) -> int:
-    """Return the first token whose cumulative count exceeds ``uniform``. ``counts`` are probabilities times 2^24."""
+    """Return the first of the ascending ``ids`` whose cumulative count exceeds ``uniform``. The counts total 2^24."""
     for token, count in zip(ids, counts, strict=True):
         uniform -= count
         if uniform < 0:

@@ -138,7 +138,7 @@ class Slot:
         self.committed = None
 
     def apply_commit(self, accepted, token, position, ahead):
-        """Commit `accepted` drafts and then `token`. `position` must be past `token`'s by a distance in `ahead`."""
+        """Commit `accepted` drafts and then `token`, once. `position` must be past `token`'s by a value in `ahead`."""
         require(self.committed is None and accepted <= len(self.drafted) > 0, "COMMIT_MISMATCH")
         require(position - (self.context_end + accepted + 1) in ahead, "COMMIT_MISMATCH")
         self.known_tokens = [*self.known_tokens[:1], *self.drafted[:accepted], token]

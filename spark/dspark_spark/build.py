@@ -318,7 +318,7 @@ def _estimate_wait_times(pair: ModelPair, settings: SparkSettings) -> ExpectedTi
 
 
 def _digest_for_prefix_files(pair: ModelPair) -> str:
-    """Return the digest of all weights and of config.json, which names the prefix cache's files on disk."""
+    """Return the digest of every byte of the weights and of config.json, which names the prefix cache's files."""
 
     def digest(path: Path) -> str:
         files = [path / "config.json", *weight_files(path)] if path.is_dir() else gguf_paths(path)

@@ -90,5 +90,5 @@ def open_client(address: str, security: Security = NO_SECURITY) -> ClientTranspo
 
 
 def open_server(address: str, security: Security = NO_SECURITY) -> ServerTransport:
-    """Listen at ``address``. Any interface but loopback needs a secret."""
+    """Listen at ``address``. Any interface but loopback needs a secret, CURVE keys or TLS certificates."""
     return opening.open_server(address, security)

@@ -1,8 +1,8 @@
 """A correct drafter without a model, which the conformance harness tests itself against. Mutants add bugs to it.
 
 For each drafted position it invents a small distribution (a *row*), and samples the token with the random number that
-the spec derives from the seed, position and round. So the drafts are reproducible. Like a real worker, it reads all
-received frames before it drafts, in `expire`. SPEC.md 1 defines the terms.
+the spec derives from a `DrawKey`. So equal keys give equal drafts. Like a real worker, it reads all received frames
+before it drafts, in `expire`. It answers every STEP. SPEC.md 1 defines the terms.
 """
 
 from dataclasses import dataclass
@@ -101,7 +101,7 @@ class ReferenceDrafter:
         return self.connection.reply(item, packed.tokens, packed.entries, packed.ids, packed.q, 0, confidences)
 
     def _rows(self, item: StepItem, settings: _SamplingSettings) -> list[DraftedRow]:
-        """Return a round's rows. From version 2.1 on, stop after 1 to 8 drafts, and pad with filler rows."""
+        """Return a round's rows. With `reads_tokens`, stop after 1 to 8 drafts, and pad with filler rows."""
         may_stop_early = self.connection.parameters.compatibility.reads_tokens
         real_drafts = 1 + item.anchor_token % 8 if may_stop_early else item.depth
         return [self._row(item, settings, index) if index < real_drafts else filler(0) for index in range(item.depth)]

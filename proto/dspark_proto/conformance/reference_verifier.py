@@ -43,7 +43,7 @@ RETRY_MS = 200
 """The wait before a new HELLO, after a REJECT or a lost connection."""
 _TAP_BYTE = b"\x01"
 _TOKEN_MODULUS = 97
-"""Keeps the invented tokens inside even a tiny vocabulary."""
+"""The invented prompt tokens and target tokens have ids below this."""
 
 
 @dataclass

@@ -55,7 +55,7 @@ class SelfTest:
 
     @property
     def idle_must(self) -> tuple[Case, ...]:
-        """The cases of level MUST that caught no mutant."""
+        """The cases of level MUST that caught no mutant, or only dead mutants."""
         return tuple(case for case in self.idle if case.level is Level.MUST)
 
     @property

@@ -110,9 +110,9 @@ class DrafterConnection:
         return frame
 
     def reject(self, code: ErrorCode | None = None, remark: str = "") -> memoryview:
-        """Return the REJECT frame for the pending HELLO. It names the first mismatch, unless ``code`` is given.
+        """Return the REJECT frame for the pending HELLO. It names the first mismatch, if there is one.
 
-        ``remark`` is a few words for the verifier's operator.
+        ``code`` replaces the error code. ``remark`` is a few words for the verifier's operator.
         """
         return self._handshake.reject(code, remark)
 

@@ -95,7 +95,7 @@ class DrafterSlotTable:
         return slot
 
     def refuse(self, error: ProtocolError, key: Key) -> None:
-        """Count a refused frame. Unless it is merely stale, send an ERROR, and fail the slot that needed it."""
+        """Count a refused frame. Except for `_UNREPORTED_ERRORS`, send an ERROR, and fail the slot that needed it."""
         self._shared.count(error.code)
         if error.code in _UNREPORTED_ERRORS or key.slot == SLOT_NONE:
             return

@@ -6,6 +6,8 @@ same keys and names. An eavesdropper learns nothing about the code, and a partic
 
 The host checks the guest's proof before it sends a proof in return, so it counts every guess. spake2 does not run in
 constant time, so both ends also limit how often a stranger can make them compute with the code.
+
+The module is in this package because the conformance cases and the fuzzer must run the real pairing.
 """
 
 import hmac

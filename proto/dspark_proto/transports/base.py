@@ -118,7 +118,7 @@ class ClientTransport(Protocol):
     """The verifier's end, which is one connection to one worker."""
 
     place: Place | None
-    """A callback that returns where a large frame's payload belongs, so that it is received there without a copy.
+    """A callback that returns where a large frame's last array belongs, which saves a copy (see ``placement``).
 
     Set it to ``VerifierConnection.place``. A transport may ignore it. It is called during ``poll``, so all frames of
     the previous ``poll`` must have been used by then.

@@ -22,7 +22,10 @@ class LinkLimits:
     idle_ms: int = 600_000  # the timeout between later frames
     spin_us: int = SPIN_US  # the longest busy-poll before a sleep, or 0 for none
     staging_bytes: int = 16 * 2**20
-    """What UCX registers for each direction of a link: four dense replies of five drafts at a vocabulary of 150,000."""
+    """What UCX registers for each direction of a link, before its first frame.
+
+    The default holds four dense replies of five drafts at a vocabulary of 150,000.
+    """
 
 
 LARGE_QUEUE_LIMITS: Final = LinkLimits(queue_bytes_max=LinkLimits().staging_bytes)
@@ -34,5 +37,5 @@ class LinkCounters:
     """What a server has refused or ended since it started, by cause."""
 
     too_many_connections: int = 0
-    bad_prefixes: int = 0  # connections that sent an invalid or oversized frame header
+    bad_prefixes: int = 0  # connections that sent an invalid header, or a frame too large for the limits
     overdue: int = 0  # connections that timed out

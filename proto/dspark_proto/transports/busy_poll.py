@@ -5,7 +5,7 @@ a good part of a round of drafting. If it takes milliseconds, spinning wastes CP
 
 So waits are measured, as by Linux's haltpoll governor. A wait spins only after a *streak* of ``SHORT_WAITS_TO_SPIN``
 waits that a spin would have covered. A single longer or empty wait ends the streak, so the short waits between the
-frames of one reply never add up to a streak. A poll that finds a frame already there does not count either way.
+frames of a reply do not add up across slow rounds. A poll that finds a frame already there does not count either way.
 Waits for the rest of a frame have their own :class:`BusyPoll`, since they say nothing about the next frame.
 
 - At most one spin per streak is wasted, which is at worst 50 us of CPU time per wait on average.

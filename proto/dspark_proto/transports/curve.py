@@ -2,7 +2,7 @@
 
 Both ends prove that they hold their secret keys. A worker admits only the public keys in its list, and a secret key's
 file must be closed to other users. A key is 40 characters of Z85, as ZeroMQ prints it. Changed key files are read
-again. The thread that polls the socket also answers the authentication requests.
+again, except for a worker's secret key. The thread that polls the socket also answers the authentication requests.
 
 Spec: SPEC.md, section "ZeroMQ mapping" (RFC 26 CurveZMQ, RFC 27 ZAP).
 """

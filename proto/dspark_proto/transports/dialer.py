@@ -183,7 +183,7 @@ def host_of(connected: socket.socket) -> str:
 
 
 def tune(connected: socket.socket, unreachable_s: int) -> None:
-    """Set TCP_NODELAY, and keepalive options that end the connection after ``unreachable_s``. Raises OSError."""
+    """Set TCP_NODELAY, and end the connection once the peer is unreachable for ``unreachable_s``. Raises OSError."""
     if connected.family == system.UNIX:
         connected.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, _UNIX_BUFFER_BYTES)
         return

@@ -2,7 +2,7 @@
 
 The caller receives directly into the buffer, and frames are views of it, so nothing is copied. A frame ends with raw
 arrays, its *bodies*. A large frame can be *placed*: the callback ``place`` returns the final buffer for its last body.
-What has already arrived of that body is copied there, and the rest is received there directly.
+What has already arrived of that body is copied there, and the rest is received there. Nothing else is written there.
 
 A frame's 48-byte header, its *prefix*, is validated before anything is sized by it. A bad prefix ends the stream, since
 the next frame cannot be found, but the frames before it still count. Memory doubles with the bytes that have arrived,

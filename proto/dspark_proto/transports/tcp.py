@@ -393,7 +393,10 @@ def _make_stream(
     tls: AutoReloaded[ssl.SSLContext] | None,
     host: str | None,
 ) -> Stream:
-    """Wrap a connected socket. ``host`` is the name in the server's certificate, and None on the server's side."""
+    """Wrap a connected socket. ``host`` is the name in the server's certificate, and None on the server's side.
+
+    Raises OSError if the connection has already ended.
+    """
     if tls is None:
         return Stream(connected, buffer, limits.queue_bytes_max)
     context = tls.current()

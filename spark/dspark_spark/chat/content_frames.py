@@ -64,7 +64,8 @@ class ContentState:
 
     `call_marker` is None if no calls are allowed, and empty if a call begins with its name. `is_structured` says that
     the content follows a grammar, so that a marker within it is part of a string. `reasoning` is None unless the model
-    can return to its reasoning. `pending` is text that may be the beginning of a marker.
+    can return to its reasoning. `further_parts` are the openings that may stand in place of a call. `pending` is text
+    that may be the beginning of a marker.
     """
 
     frame: ContentFrame
@@ -93,7 +94,7 @@ class ContentState:
         return state, spans + state.after(rest, is_last)[1]
 
     def _step(self, text: str, is_last: bool) -> tuple[ParserState, Phase, int] | None:
-        """Classify a prefix of `text`. Return (next state, its phase, its length), or None to await more text."""
+        """Classify a prefix of `text`. Return the next state and the prefix's phase and length, or None to wait."""
         if not text:
             return None
         if self.position is _Position.BEFORE:
@@ -131,7 +132,7 @@ class ContentState:
         call_trigger = None if self.call_marker is None else frame.before_calls + self.call_marker
         markers = [call_trigger, frame.close, *(frame.before_calls + part for part in self.further_parts)]
         if self.call_marker is None and not self.is_structured:
-            # Without a grammar, the model may open more content or reasoning. Only markers with a tag count as markup.
+            # Without a grammar, the model may open more parts. Their markers are markup only if they begin with a tag.
             part_markers = [frame.opening, *((self.reasoning.open, self.reasoning.close) if self.reasoning else ())]
             markers += [candidate for candidate in part_markers if TAG.match(candidate)]
         stop_markers = [marker for marker in markers if marker]

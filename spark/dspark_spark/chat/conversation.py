@@ -63,7 +63,7 @@ class Conversation:
     variables: Mapping[str, Any] = field(default_factory=dict)  # the client's `chat_template_kwargs`
     param: str = "messages"  # the request field that error messages name
     add_generation_prompt: bool = True
-    continues: bool = False  # vLLM's `continue_final_message`
+    continues: bool = False  # whether the answer continues the last message
     add_special: bool = False  # whether the tokenizer adds special tokens such as BOS
     enable_reasoning: bool | None = None  # None if the request does not say
     answer_schema: Mapping[str, Any] | None = None  # the schema of a JSON answer
@@ -74,7 +74,7 @@ class Conversation:
     image_parts: Sequence[ImagePart] = ()
     images: Mapping[str, PreparedImage] = field(default_factory=dict)
     begun_reasoning: PlainMessage | None = None
-    """A message with unfinished reasoning that the model continues. It is rendered after the generation prompt."""
+    """A message with unfinished reasoning and the markup that opens it. Both follow the generation prompt."""
 
     def continues_reasoning(self, adapter: TemplateAdapter) -> bool:
         """Return whether the answer continues the reasoning of the last message, which has no content or calls."""

@@ -111,11 +111,11 @@ def _find_marker(renderer: TemplateSampleRenderer, head: str, frame: ContentFram
 
 
 def _may_occur_in_prose(renderer: TemplateSampleRenderer, marker: str, frame: ContentFrame | None) -> bool:
-    """Return whether an ordinary answer may contain the marker, as it may contain a code fence or `Action:`.
+    """Return whether an ordinary answer may contain the trigger of calls, as it may contain a code fence or `Action:`.
 
-    The grammar forces a call after the marker. So the marker must have a special token, a tag that is not HTML's, or a
-    word directly followed by JSON. The first key of a JSON call is safe too, since it counts only at the answer's
-    start.
+    The trigger is the frame's `before_calls` and the marker, and the grammar forces a call after it. So it must have a
+    special token, a tag that is not HTML's, or a word directly followed by JSON. The first key of a JSON call is safe
+    too, since it counts only at the answer's start.
     """
     trigger = frame.before_calls + marker if frame else marker
     if _WORD_BEFORE_JSON.search(trigger) or (frame is None and re.match(_JSON_WITH_KEY, trigger)):
