@@ -108,9 +108,8 @@ class DeviceRows(SplitLogits):
         scores = []
         for row, token, (logit, larger_count) in zip(self.rows, tokens, ranks, strict=True):
             ids, values, mass = self.top_by_row[row]
-            if (
-                top and len(ids) < self.logits.vocab and values[top - 1] == values[-1]
-            ):  # a tie may extend past the top-k
+            # A tie may extend past the top-k.
+            if top and len(ids) < self.logits.vocab and values[top - 1] == values[-1]:
                 scores.append(reader.read(self.logits.fetch_rows([row])[0], token, top))
                 continue
             log_sum_exp = float(values[0]) + math.log(mass)

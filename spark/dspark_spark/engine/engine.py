@@ -450,9 +450,8 @@ class Engine:
         except (MemoryError, RuntimeError) as error:
             if not is_out_of_memory(error) or isinstance(error, GroupBrokenError):
                 raise
-            logger.error(
-                "a request ends: %s (%s)", OUT_OF_MEMORY_MESSAGE, str(error)
-            )  # `str`, or the log keeps the tensors
+            # Without `str`, the log would keep the tensors alive.
+            logger.error("a request ends: %s (%s)", OUT_OF_MEMORY_MESSAGE, str(error))
             self._shrink_batch(batch)
             return StepStage.VERIFY if batch.decoding or batch.prefilling else StepStage.RECORD
         return StepStage.JUDGE

@@ -53,7 +53,7 @@ class ExpectedTimes:
 
     @property
     def profile_s(self) -> float:
-        """The expected time of its first measurements, at start-up, which are at most one pass of each size."""
+        """The expected time of the measurements at start-up, which begin with at most one pass of each size."""
         return MAX_PROFILED_TOKENS * self.trial_pass_s
 
     def record_pass(self, work: float, duration_s: float) -> None:

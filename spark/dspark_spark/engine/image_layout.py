@@ -107,7 +107,7 @@ class ImageLayout:
         return list(chain.from_iterable(prompt[start:end] for start, end in zip(starts, ends, strict=True)))
 
     def fill_image_tokens(self, prompt: Sequence[int], vocab_size: int, eos_ids: Collection[int]) -> list[int]:
-        """Return the prompt with placeholder token ids at the image positions, for a drafter that reads token ids.
+        """Return the prompt with placeholder ids at the image positions, for a drafter that reads hidden states too.
 
         No placeholder is among the `eos_ids`, by which the prefix cache finds the ends of messages.
         """

@@ -1,7 +1,8 @@
 """Chooses a request's acceptance mode (`Lane`) from its `lane` field, its temperature and its seed.
 
 *greedy* compares argmaxes, *ratio* is rejection sampling, and *match* accepts a draft if it equals the target's own
-sample. The mode is fixed when the request is admitted, before anything is drawn, and never changes.
+sample. The mode is fixed when the request is admitted, before anything is drawn, and never changes. In the match mode,
+a request samples with the same random numbers with or without drafts.
 
 `auto` is greedy at temperature 0. Above that it is match for a request with a seed, and ratio for all others. A seed
 asks for a reproducible text, and in the ratio mode the text depends on which drafts came in time.

@@ -3,14 +3,15 @@
 Within a priority, the prompt with the fewest tokens left goes first, so that a short prompt does not wait for the end
 of a long one. But the oldest prompt is never skipped twice in a row, so it gets at least every other step.
 
-A prompt is *scored* if its logprobs are wanted. A request is *catching up* while it computes tokens that its grammar
-has forced. A *checkpoint* is a position at which the prefix cache wants to save a recurrent state.
+A prompt is *scored* if its logprobs are wanted. Tokens that a grammar has *forced* are computed as chunks too. A
+*checkpoint* is a position at which the prefix cache wants to save a recurrent state.
 """
 
 from dspark_spark.engine.sequence import Sequence
 
 SMALL_CHUNK_DIVISOR = 4
-"""The factor by which a long prompt's chunks shrink while other requests decode, since each chunk delays them."""
+"""The factor by which a long prompt's chunks shrink while other requests decode, since each chunk delays them.
+It applies only with `cuts_anywhere`."""
 MAX_SCORED_CHUNK_TOKENS = 64
 """The longest chunk of a scored prompt, which needs a whole row of logits for each of its tokens."""
 LONE_PROMPT_FACTOR = 2
@@ -28,7 +29,7 @@ class PrefillPlanner:
     The budget is multiplied by the number of `pipeline_stages`, since they work at the same time. But a short prompt
     gets its first token only at the end of the step, so a much longer chunk is not added to its step.
 
-    An image that the target must compute in one pass may exceed the budget. It is then the step's only prompt chunk.
+    An image span that the target needs whole may exceed the budget. It is then the step's only prompt chunk.
     """
 
     def __init__(self, budget_tokens: int, cuts_anywhere: bool, rollback: int, pipeline_stages: int = 1) -> None:
@@ -51,7 +52,7 @@ class PrefillPlanner:
 
         A chunk that completes its prefill samples a token, so this method starts that request's next round.
         """
-        # Forced tokens belong to an answer that is being streamed, so they are exempt from the budget.
+        # Forced tokens belong to an answer that is under way, so they are exempt from the budget.
         chunks = [
             (sequence, self._cut_at_checkpoint(sequence, sequence.prefill_left))
             for sequence in running

@@ -3,8 +3,8 @@
 The runner reads the clock, waits for the draft workers, and writes the metrics. It delivers each *delta*, the next part
 of an answer, to its request's *sink*, which is a callback.
 
-A step's deltas and metrics are published only after the next step has asked for its drafts. So this work, and the
-endpoint's work on the deltas, is done while the worker drafts.
+While the engine is busy, a step's deltas, and at times the metrics, are published after the next step has asked for its
+drafts. So this work, and the endpoint's work on the deltas, is done while the worker drafts.
 """
 
 import math
@@ -53,7 +53,7 @@ METRICS_EVERY_S = 0.1
 """The interval at which metrics are written while requests run. Writing several steps at once costs little more than
 writing one, because each pass evicts that code from the CPU's caches. A local worker also needs the same core."""
 EXPECTED_SHUTDOWN_S = 3.0
-"""The time that the watchdog expects a shutdown to take, in which the last prefixes are stored to disk."""
+"""The expected time of a shutdown, which stores the last prefixes. The watchdog ends a process whose disk hangs."""
 
 
 def describe_failure(error: Exception) -> Delta:

@@ -67,7 +67,8 @@ class Scheduler:
         self.running: dict[str, Entry] = {}
         """The requests that have a slot, by request id and in their order of admission."""
         self.parked: dict[str, Entry] = {}
-        """The requests that exceed the whole KV pool, and wait for a target with more memory (see `overlong`)."""
+        """The requests that exceed the whole KV pool, and wait for a target with more memory (see `overlong`).
+        They hold up no other request."""
         self._on_start = on_start
         self._on_stop = on_stop
         self._arrivals = count()

@@ -46,7 +46,7 @@ def score(step: EngineStep, reader: LogprobReader) -> None:
 def _read_logprobs(
     reader: LogprobReader, logits: Logits, first_row: int, tokens: list[int], top_count: int, ids: tuple[int, ...] = ()
 ) -> tuple[TokenLogprob, ...]:
-    """Return the logprob of each token, with those of the `top_count` likeliest tokens, or else of the given `ids`."""
+    """Return the logprob of each token, with those of the given `ids`, or else of the `top_count` likeliest tokens."""
     token_logits = logits[first_row : first_row + len(tokens)]
     if isinstance(token_logits, DeviceRows) and not ids:  # the GPU sends only top-k logits, which may lack the `ids`
         return token_logits.logprobs(reader, tokens, top_count)

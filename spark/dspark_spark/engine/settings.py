@@ -33,6 +33,7 @@ class EngineSettings:
     transfer_time_share: float = 0.5
     """The time for such copies between two steps, as a share of a forward pass. One piece is always allowed."""
     embedding_budget_bytes: int = EMBEDDING_BUDGET_BYTES
+    """The memory for the embeddings of images."""
 
     def __post_init__(self) -> None:
         if self.kv_cache_tokens is not None and self.kv_cache_tokens < self.max_context:

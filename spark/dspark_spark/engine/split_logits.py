@@ -26,7 +26,7 @@ class SplitLogits(ABC):
 
     @abstractmethod
     def verify(self, rounds: abc.Sequence[RequestRows], method: RejectionMethod) -> dict[int, RoundVerdict | None]:
-        """Verify drafts without fetching whole rows, and return the verdicts by slot.
+        """Verify drafts where the logits are, and return the verdicts by slot.
 
         They equal those of the module `acceptance`, which handles each request that gets no verdict here.
         """

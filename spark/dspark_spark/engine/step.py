@@ -57,7 +57,7 @@ class PendingCommit:
     saved_steps: int = 0
     """The decode steps that the accepted drafts saved: one per draft, unless a grammar forces the next token."""
     steps_without_drafts: int = 1
-    """The decode steps that the committed tokens would take without speculation."""
+    """The decode steps that the committed tokens would take without speculation. Drafts after a stop do not count."""
     worker: WorkerTotals | None = None
     """The worker that was asked for this round, even if it sent no proposal."""
 

@@ -1,4 +1,4 @@
-"""Validates a generated answer or tool call against the JSON schema keywords that its grammar cannot enforce.
+"""Validates a generated answer or tool call against its JSON schema, if its grammar cannot enforce all of it.
 
 A violation fails the request. A text is validated before the delta that completes it is sent, because a client may run
 a tool as soon as the stream says that the call is complete.

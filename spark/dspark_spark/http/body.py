@@ -46,7 +46,7 @@ class _BodyBuffer:
     """Collects a body of at most `max_bytes`.
 
     A large body moves to an anonymous mmap, whose pages take memory only once they are written. Growing it on the heap
-    would fragment the heap, and the server tunes malloc never to return freed memory.
+    would fragment the heap, and the server tunes malloc to keep freed memory.
     """
 
     def __init__(self, max_bytes: int) -> None:

@@ -22,7 +22,7 @@ _FORWARDING_HEADERS = ("forwarded", "x-forwarded-for", "x-forwarded-host", "x-fo
 
 
 class HostGuard:
-    """Answers 421 unless the Host header matches a pattern. Health probes are exempt, since they use IP addresses."""
+    """Answers 421 unless Host, without its port, matches a pattern. Health probes use IP addresses, and are exempt."""
 
     def __init__(self, app: ASGIApp, patterns: Sequence[str]) -> None:
         self._app = app

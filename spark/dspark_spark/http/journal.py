@@ -1,6 +1,6 @@
 """Lets `dspark router` resume a stream on another replica, by writing and replaying the stream's *journal*.
 
-A replica adds an *entry* to each event of a stream, and the router keeps those entries as the journal. If the replica
+A replica adds an *entry* to each delta of a stream, and the router keeps those entries as the journal. If the replica
 fails, the router sends the request and the journal to another replica (see `requests.router_protocol`).
 
 The first entry, `Origin`, has the answer's id, its time, and a digest of the weights, the prompt and the sampling
@@ -10,7 +10,8 @@ its engine takes the tokens as already generated, as after a preemption.
 
 Invariants:
 
-- Only a request with the router's secret gets a journal or is resumed, since a journal's tokens bypass all grammars.
+- Only a request with the router's secret gets a journal or is resumed, since a journal's tokens bypass grammars and
+  token bans.
 - A stream continues only with the weights, the prompt and the sampling parameters that it began with.
 - A stream keeps its original `max_tokens`. If a replica's context ends earlier, it returns the stream to the router.
 """

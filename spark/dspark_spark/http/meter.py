@@ -22,7 +22,7 @@ class RequestMeter:
         self._finish_reason: str | None = FINISH_ABORT
 
     def add(self, delta: Delta) -> None:
-        """Record one delta. A delta without tokens, which only releases held-back text, gives no latency sample."""
+        """Record one delta. A delta without tokens, such as released text or progress, gives no latency sample."""
         self._finish_reason = delta.finish_reason or self._finish_reason
         if not delta.token_ids:
             return

@@ -2,7 +2,7 @@
 
 They get a 400, because a client would not notice that a sampler or a system prompt was silently ignored. Null is
 accepted, and so are a field's *neutral* values, which have no effect, such as a `length_penalty` of 1. Each table maps
-a field to those values, so `()` accepts only null. A field that is in no table is ignored.
+a field to those values, so `()` accepts only null. An unknown field that is in no table is ignored.
 """
 
 from collections.abc import Mapping

@@ -8,9 +8,9 @@ A text is cut into blocks of `BLOCK` tokens. As in vLLM, the hash of a block cov
 the block's end. So a binary search over the hashes of two texts finds their common prefix. The block in which an image
 begins also covers that image's whole SHA-256 digest, so two different images share no KV entry.
 
-A hit ends after a whole block, or at the end of an image within a block that is cached. Prompts often diverge a few
-tokens after an image, and a hit that ended inside the image would have it encoded again. A request that wants only prompt
-logprobs may get a hit that ends at any token.
+A hit ends after a whole block, at a saved state, or at the end of an image within a block that is cached. Prompts often
+diverge a few tokens after an image, and a hit that ended inside the image would have it encoded again. A request that
+wants only prompt logprobs may get a hit that ends at any token.
 
 The index only does bookkeeping, and never touches the KV cache. Invariants:
 

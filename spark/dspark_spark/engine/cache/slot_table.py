@@ -89,8 +89,9 @@ class CachedSlotTable:
     def allows_unaligned_hit(self, sequence: Sequence) -> bool:
         """Return whether the request's hit may end at any token, and not only after a whole block.
 
-        That is so for requests that want only prompt logprobs. The prompts of a multiple-choice evaluation differ in
-        their last tokens, so whole blocks would multiply their work. Drafter inputs and states need whole blocks.
+        That is so for requests that want only prompt logprobs, if the target cuts anywhere and has no states. The
+        prompts of a multiple-choice evaluation differ in their last tokens, so whole blocks would multiply their work.
+        Drafter inputs and states are not cached for every token.
         """
         return self._copies_any_length and sequence.only_scores
 

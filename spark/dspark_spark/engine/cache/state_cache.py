@@ -74,7 +74,7 @@ class StateCache(PrefixCache):
             and text.equals_between(cached_text, common_tokens, position)  # hashes cover only whole blocks
         ]
         candidates += self._find_transient_states(sequence, text, matches)
-        # A drafter that reads the target's hidden states (taps) needs them for the whole hit.
+        # A drafter that reads the target's hidden states (taps) needs those to be cached too.
         if candidates and sequence.request.speculate and self._taps is not None:
             longest_position = max(state.position for _, state in candidates)
             tokens_with_taps = self._taps.count_cached_tokens(
@@ -94,7 +94,7 @@ class StateCache(PrefixCache):
         return hit.state is None or hit.state.buffer is not None or self.ram_tier.can_reserve_state(hit.length)
 
     def _may_take_over(self, hit: PrefixHit) -> bool:
-        """Return whether to evict the rest of the source and use its slot: the only free one, or a third is reused."""
+        """Return whether the source's slot is free, and the hit is worth evicting the rest of the source."""
         is_free = hit.source in self.free.values()
         return is_free and (len(self.free) == 1 or hit.source.cached_tokens <= 3 * hit.length)
 

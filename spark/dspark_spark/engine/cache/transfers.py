@@ -10,7 +10,8 @@ replaced by a *link*, which shares the cells and takes neither time nor memory.
 
 Invariants:
 
-- Transfers that share a location run in the order in which they were queued, unless both only read it.
+- Transfers that share a location run in the order in which they were queued, unless both only read it. So each
+  transfer finds what the index promised.
 - A request is blocked until the transfers of its slot are complete.
 - A transfer belongs to no request. It continues if the request is cancelled or preempted, and its result stays cached.
 - A transfer that runs out of memory fails together with all that depend on it, and `advance` reports what is lost.

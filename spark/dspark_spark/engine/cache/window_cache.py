@@ -3,9 +3,9 @@
 The layers with a window keep only their latest KV entries, in a ring buffer. So a hit needs a copy of the window at its
 end. That copy is saved and restored like the recurrent *state* of a `StateCache`.
 
-A hit can also end without a saved state, in two cases. The ring buffer of a slot may still hold the hit's window, since
-it is somewhat larger than one window. Or a state was saved before the first window was full, and so holds all earlier
-positions too. Short texts therefore need no saved states.
+A hit can also end where no state was saved, in two cases. The ring buffer of a slot may still hold the hit's window,
+since it is somewhat larger than one window. Or a later state was saved within the first window, and so holds all
+earlier positions too. Short texts therefore need no checkpoints at which states are saved.
 """
 
 from typing import cast

@@ -21,7 +21,6 @@ STRAGGLER_PENALTY_STEPS = 0.1
 which then end late and in half-empty batches. The time of a single round does not show that loss."""
 STALL_LOSS_STEPS = 2.0
 """The loss beyond which a round counts as a stall. A stall that is *forgiven* is charged only this much."""
-"""The loss beyond which a round counts as a stall. A forgiven stall is charged only this much."""
 ROUNDS_PER_FORGIVEN_STALL = 256
 """One stall in this many rounds is forgiven, since a single one says nothing about speculation."""
 PAUSE_STEPS_PER_DEBT = 100

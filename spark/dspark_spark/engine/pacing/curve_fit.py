@@ -72,14 +72,14 @@ class CurveFit:
         measured_log_seconds = np.log(list(profile.values()))
         noise_variances = np.full(len(profile), noise**2)
 
-        def negative_log_likelihood(prior: _Prior) -> float:
+        def deviance(prior: _Prior) -> float:
             """Return twice the profile's negative log-likelihood under this prior, up to a constant."""
             errors = measured_log_seconds - weights @ prior.log_seconds
             covariance = weights @ (prior.covariance + 1) @ weights.T + np.diag(noise_variances)
             return float(errors @ np.linalg.solve(covariance, errors) + np.linalg.slogdet(covariance)[1])
 
         priors = list(_list_priors(sizes, profile, is_moe=is_moe))
-        prior = _blend_priors(priors, np.array([negative_log_likelihood(prior) for prior in priors]))
+        prior = _blend_priors(priors, np.array([deviance(prior) for prior in priors]))
         self._log_seconds = prior.log_seconds
         self._covariance = prior.covariance + 1
         self._drift = priors[0].covariance / SHAPE_MEMORY_PASSES + LEVEL_DRIFT**2
@@ -153,9 +153,9 @@ def _list_priors(sizes: Sequence[int], profile: Mapping[int, float], *, is_moe: 
             yield _Prior(np.log(trend_s), width**2 * deviations.T @ deviations)
 
 
-def _blend_priors(priors: Sequence[_Prior], negative_log_likelihoods: Float64s) -> _Prior:
+def _blend_priors(priors: Sequence[_Prior], deviances: Float64s) -> _Prior:
     """Return the mean and the covariance of a mixture, in which each prior has the weight of its likelihood."""
-    likelihoods = np.exp((negative_log_likelihoods.min() - negative_log_likelihoods) / 2)
+    likelihoods = np.exp((deviances.min() - deviances) / 2)
     mean = np.average([prior.log_seconds for prior in priors], axis=0, weights=likelihoods)
     covariances = [prior.covariance + np.outer(prior.log_seconds - mean, prior.log_seconds - mean) for prior in priors]
     return _Prior(mean, np.average(covariances, axis=0, weights=likelihoods))

@@ -140,7 +140,7 @@ class DepthPlanner:
 
     Args:
         depth: the most drafts that the drafter can propose.
-        max_batch_tokens: the most tokens that one verification pass can have.
+        max_batch_tokens: the most tokens that the decoding requests can have in one pass.
         measure: times a forward pass over a number of tokens. See `make_forward_timer` and `change_target`.
         in_passes: whether the drafter is autoregressive, so that each draft needs a forward pass of the drafter.
         has_constant_pass_time: whether the time of a target pass depends only on its size, which is not so with MoE.

@@ -67,7 +67,7 @@ def cut_proposals(
 
 
 def drop_useless_drafts(batch: ForwardBatch, proposals: dict[int, Proposal]) -> dict[int, Proposal]:
-    """Return the proposals by slot, without trailing drafts that save no step, as when a grammar forces them anyway.
+    """Return the proposals by slot, without trailing drafts that save no step because the next token is forced.
 
     This reads the drafts, so it does not change proposals for rejection sampling.
     """

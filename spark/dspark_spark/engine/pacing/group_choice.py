@@ -12,7 +12,8 @@ drafts. A cycle takes D + V(n) with one group, and max(D, V(n/2)) + V(n/2) with 
 No formula covers all of this, so both group counts are measured:
 
 - The time per expected token is recorded for the current group count. Now and then a *trial* runs the other count for a
-  few cycles. Each trial cycle is compared with earlier cycles of the same number of requests.
+  few cycles. Each trial cycle is compared with earlier cycles of the same number of requests, because that number
+  changes all the time.
 - A trial ends at once if each of its first cycles is slower. After a failed trial the interval to the next doubles.
 - Two groups are adopted only if they are better by `MARGIN`, and dropped if a single group is better at all.
 - Two groups are not even tried while the wait is a smaller share of the cycle than `MARGIN`, since the wait is all that

@@ -39,6 +39,7 @@ class GroupRound:
     replies: DraftRound | None
     """The object that collects the workers' replies, or None if no worker was asked."""
     tokens: float
+    """The number of tokens that the round is expected to commit."""
     curve: StepCurve | None
     """The step times as they were known when the round began, or None if the round has no early stop."""
     holds_size: bool = False

@@ -4,7 +4,8 @@ Drafts come from three sources: the request's own text, its `prediction` (OpenAI
 answers (`AnswerRecall`) of the same *scope*, which is the set of requests that may share answers.
 
 Every committed token shows whether a match would have predicted it, whether or not it was drafted. Each request learns
-its acceptance probabilities from that, by the *score* of the match, which is roughly its length (see `matches`).
+its acceptance probabilities from that, by the *score* of the match, which is roughly its length (see `matches`). So the
+probabilities follow its temperature and its task, and no round is spent on exploring.
 
 Invariants:
 

@@ -1,7 +1,8 @@
 """Converts the `input` of an embedding request to token ids.
 
-An input is truncated only on request. Token ids that may come from another tokenizer are refused. Each error names the
-input that caused it. `preparation` runs the CPU work on a thread, so that it does not block the event loop.
+An input is truncated only on request, or with `--auto-truncate`. Token ids that may come from another tokenizer are
+refused. Each error names the input that caused it. `preparation` runs the CPU work on a thread, so that it does not
+block the event loop.
 """
 
 from collections.abc import Iterator, Sequence
