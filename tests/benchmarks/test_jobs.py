@@ -10,8 +10,8 @@ from typer.testing import CliRunner
 from dspark.app.cli import app
 from dspark.errors import UserError
 from tests.benchmarks.jobs import catalogue, measuring, report
-from tests.benchmarks.jobs.results import read_results
-from tests.benchmarks.jobs.testbed import OTHER_BUILD, OWN, Arm, Sample
+from tests.benchmarks.jobs.results import ArmResult, JobResult, read_results
+from tests.benchmarks.jobs.testbed import OTHER_BUILD, OWN, Arm, Sample, time_requests
 from tests.support.processes import ROOT
 
 PAGE = ROOT / "docs/reference/benchmarks.md"
@@ -88,10 +88,30 @@ def test_a_failed_job_costs_no_other_and_the_next_run_measures_only_it(run):
     assert OTHER_BUILD in results["sampled-360m"].arms
 
 
-@pytest.mark.parametrize("difference", [{"prompt_tokens": 30}, {"counted_tokens": 63}])
-def test_arms_that_did_other_work_are_not_compared(difference):
+def test_a_peer_that_fails_fails_the_job(run):
+    outcome, results = run("--minutes", 0, unable=("fast peer", ""))
+    assert (outcome.exit_code, list(results)) == (1, ["sampled-360m"])
+
+
+def test_a_longer_answer_does_not_make_a_peer_look_slower():
+    samples = {OWN: Sample(1.0, 1.0, 20, 40), "wordy": Sample(3.0, 1.0, 20, 60), "terse": Sample(2.5, 1.0, 20, 40)}
+    arms = [Arm(name, list, lambda _, sample=sample: sample) for name, sample in samples.items()]
+    assert measuring.repeat(arms, end_s=0, max_repetitions=2, log=print)[1] == "wordy"
+    by_arm = {name: ArmResult([one.seconds], [one.counted_tokens], 1) for name, one in samples.items()}
+    assert JobResult(by_arm, "wordy", "", 0.0, is_trial=False).speedup("wordy") == (2.0, None)
+
+
+def test_an_answer_of_fixed_length_must_have_that_length():
+    answer = SimpleNamespace(prompt_tokens=20, completion_tokens=63)
+    server = SimpleNamespace(ask=lambda bodies, streams: (1.0, [answer], []), failed=UserError, peak_mib=float)
+    assert time_requests(server, [{"max_tokens": 64}]).counted_tokens == 63
+    with pytest.raises(UserError, match="63 tokens instead of 64"):
+        time_requests(server, [{"max_tokens": 64, "ignore_eos": True}])
+
+
+def test_arms_that_had_other_prompts_are_not_compared():
     sample = Sample(1.0, 1.0, prompt_tokens=20, counted_tokens=64)
-    arms = [Arm(OWN, list, lambda _: sample), Arm("peer", list, lambda _: replace(sample, **difference))]
+    arms = [Arm(OWN, list, lambda _: sample), Arm("peer", list, lambda _: replace(sample, prompt_tokens=30))]
     with pytest.raises(UserError, match="nothing can be compared"):
         measuring.repeat(arms, end_s=0, max_repetitions=2, log=print)
 

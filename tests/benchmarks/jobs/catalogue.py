@@ -3,14 +3,14 @@
 A job with one peer has the engine and the settings that won earlier searches of `dspark bench peers --tune`. Where that
 search was close or is missing, the job has several peers, which race in its first repetitions.
 
-The weights are seconds of a run of 20 minutes on two cores of Zen 3.
+The weights are seconds of a run of about 20 minutes on two cores of Zen 3.
 """
 
 from collections.abc import Sequence
 
 from dspark.bench.peer_servers import ComparedCapacity
 from dspark.errors import UserError
-from tests.benchmarks.jobs.cold import Batch, RunStart, ServerStart
+from tests.benchmarks.jobs.cold import Batch, RunOnce, ServerStart
 from tests.benchmarks.jobs.served import Chats, NewImage, NextTurn, Passages, Prefill, Scoring, ToolCalls
 from tests.benchmarks.jobs.testbed import TUNED_LLAMA, Job, Model, PeerSettings
 from tests.benchmarks.llama_servers import IK, LLAMA
@@ -49,6 +49,8 @@ _EDIT_PEERS = (_IK_SHORT_NGRAMS, _IK_LONG_NGRAMS, _LLAMA_LONG_NGRAMS)
 
 _GREEDY = Chats("people_t0", max_tokens=64)
 _SAMPLED = Chats("people_chat", max_tokens=64)
+_ONE_TOKEN = RunOnce("Hi", max_tokens=1)
+_SHORT_ANSWER = RunOnce("Write a long story about a lighthouse.", max_tokens=64)
 _MANY_SLOTS = ComparedCapacity(slots=16, context=256)
 _LONG_CONTEXT = ComparedCapacity(slots=1, context=4352)
 
@@ -99,9 +101,11 @@ JOBS = (
         capacity=_MANY_SLOTS,
         note="A batch includes the start of `dspark run-batch`, or of the peer's server.",
     ),
-    Job("run-360m", "start of `dspark run`", _SMALL, RunStart(), _MAPPING_PEERS, weight=30),
+    Job("run-360m", "start of `dspark run`", _SMALL, _ONE_TOKEN, _MAPPING_PEERS, weight=30),
+    Job("answer-360m", "`dspark run` for 64 tokens", _SMALL, _SHORT_ANSWER, (*_MAPPING_PEERS, _IK), weight=35),
     Job("serve-360m", "start of `dspark serve`", _SMALL, ServerStart(), _MAPPING_PEERS, weight=30),
-    Job("run-1.7b", "start of `dspark run`", _MEDIUM, RunStart(), _MAPPING_PEERS, weight=45),
+    Job("run-1.7b", "start of `dspark run`", _MEDIUM, _ONE_TOKEN, _MAPPING_PEERS, weight=45),
+    Job("answer-1.7b", "`dspark run` for 64 tokens", _MEDIUM, _SHORT_ANSWER, (*_MAPPING_PEERS, _IK), weight=65),
     Job("greedy-1.7b", "greedy chat", _MEDIUM, _GREEDY, (_IK,), weight=65),
     Job("sampled-1.7b", "sampled chat", _MEDIUM, _SAMPLED, (_IK,), weight=50),
     Job("prefill-1.7b", "prefill of 256 tokens", _MEDIUM, Prefill(256), (_IK,), weight=40),
@@ -110,7 +114,7 @@ JOBS = (
     Job("foreign", "Chinese and Hindi", _LARGE, Chats("foreign_chat", 64), (_IK,), weight=80),
     Job("prefill-3b", "prefill of 256 tokens", _LARGE, Prefill(256), (_IK,), weight=50),
     Job("moe", "greedy chat, MoE", _MOE, _GREEDY, (TUNED_LLAMA,), weight=30),
-    Job("tools", "a tool call", _TOOL_USER, ToolCalls(max_tokens=64), (TUNED_LLAMA,), weight=35),
+    Job("tools", "a tool call", _TOOL_USER, ToolCalls(max_tokens=64), _BOTH, weight=35),
     Job(
         "image",
         "a new image",

@@ -19,11 +19,12 @@ from dspark.bench.streamed_completions import Body
 from dspark.errors import UserError
 from dspark.process.files import derived_cache
 from dspark.training.held_out import PROMPT_SETS, chat
-from tests.benchmarks.jobs.testbed import Arm, Job, Sample, Testbed
+from tests.benchmarks.jobs.testbed import Arm, Job, Sample, Testbed, time_requests
 
 _MEMORY_POLL_S = 0.1
-_QUESTION = "Hi"
-_FIRST_TOKEN: Body = {**chat(_QUESTION), "max_tokens": 1, "temperature": 0}
+_FIRST_TOKEN: Body = {**chat("Hi"), "max_tokens": 1, "temperature": 0}
+_REACHED_LIMIT = "--max-tokens allows more"
+"""What `dspark run` says when it has written all the tokens that it may."""
 
 
 class ColdWorkload(ABC):
@@ -66,12 +67,22 @@ class ServerStart(ColdWorkload):
         return _time_server(server, bodies)
 
 
-class RunStart(ColdWorkload):
-    """`dspark run`, for one token."""
+@dataclass(frozen=True)
+class RunOnce(ColdWorkload):
+    """`dspark run`, for `max_tokens` of the answer to `question`. Its drafter loads only after the second token."""
+
+    question: str
+    max_tokens: int
+
+    def make_bodies(self, testbed: Testbed, repetition: int) -> Sequence[Body]:
+        sampling = {"max_tokens": testbed.scale(self.max_tokens), "temperature": 0, "ignore_eos": True}
+        return [chat(self.question) | sampling]
 
     def time_build(self, server: ChildServer, job: Job, testbed: Testbed, bodies: Sequence[Body]) -> Sample:
-        words = ["run", str(testbed.model_file(job)), _QUESTION, "--max-tokens", "1", "--temperature", "0"]
-        return _time_command([server.child.command[0], *words], server.child.environment)
+        (body,) = bodies
+        words = ["run", str(testbed.model_file(job)), body["messages"][-1]["content"], "--temperature", "0"]
+        command = [server.child.command[0], *words, "--max-tokens", str(body["max_tokens"])]
+        return _time_command(command, server.child.environment, expected_text=_REACHED_LIMIT)
 
 
 @dataclass(frozen=True)
@@ -92,8 +103,11 @@ class Batch(ColdWorkload):
         replies = testbed.scratch_folder / "replies.jsonl"
         _write_batch(bodies, requests)
         replies.unlink(missing_ok=True)
+        config = testbed.scratch_folder / "batch.yaml"
+        options = {"slots": job.capacity.slots, "max-context": job.capacity.context, "enable-prefix-caching": False}
+        config.write_text(json.dumps(options), "utf-8")
         words = ["run-batch", "-i", str(requests), "-o", str(replies), "--model", str(testbed.model_file(job))]
-        return _time_command([server.child.command[0], *words], server.child.environment)
+        return _time_command([server.child.command[0], *words, "--config", str(config)], server.child.environment)
 
 
 def _write_batch(bodies: Sequence[Body], file: Path) -> None:
@@ -108,16 +122,17 @@ def _time_server(server: ChildServer, bodies: Sequence[Body]) -> Sample:
     started_s = time.perf_counter()
     try:
         server.start()
-        _, _, failures = server.ask(bodies, streams=len(bodies))
-        if failures:
-            raise server.failed(failures[0])
+        time_requests(server, bodies)
         return Sample(time.perf_counter() - started_s, server.peak_mib())
     finally:
         server.stop()
 
 
-def _time_command(command: Sequence[str], environment: Mapping[str, str]) -> Sample:
-    """Run a command. Its processes' peaks are polled, because they can only be read while the processes live."""
+def _time_command(command: Sequence[str], environment: Mapping[str, str], expected_text: str = "") -> Sample:
+    """Run a command, which must print `expected_text`. Raises UserError.
+
+    Its processes' peaks are polled, because they can only be read while the processes live.
+    """
     peak_kib_by_pid: dict[int, int] = {}
     has_ended = threading.Event()
 
@@ -141,6 +156,7 @@ def _time_command(command: Sequence[str], environment: Mapping[str, str]) -> Sam
             process.kill()
             has_ended.set()
             poller.join()
-    if process.returncode:
-        raise UserError(f"{command[0]} ended with {process.returncode}:\n{output.decode('utf-8', 'replace')}")
+    text = output.decode("utf-8", "replace")
+    if process.returncode or expected_text not in text:
+        raise UserError(f"{command[0]} did not do the job, and ended with {process.returncode}:\n{text}")
     return Sample(seconds, sum(peak_kib_by_pid.values()) / 1024)

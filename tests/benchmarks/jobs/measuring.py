@@ -50,19 +50,22 @@ def measure_jobs(
 
 
 def _warm_up(arms: Sequence[Arm], log: Log) -> list[Arm]:
-    """Return the arms that can do the job. An older build or a peer may lack it. Raises UserError."""
+    """Return the arms that can do the job. Raises UserError.
+
+    Only the other build may fail, because it may be older than the feature. A lost peer would flatter dspark.
+    """
     able = []
     for arm in arms:
         try:
             arm.warm_up()
         except UserError as error:
-            if arm.name == OWN:
+            if arm.name != OTHER_BUILD:
                 raise
             log(f"{arm.name} is left out: {error}")
         else:
             able.append(arm)
     if all(arm.name in _BUILDS for arm in able):
-        raise UserError("none of its peers was named, or could do it")
+        raise UserError("none of its peers was named")
     return able
 
 
@@ -73,13 +76,16 @@ def repeat(arms: Sequence[Arm], end_s: float, max_repetitions: int, log: Log) ->
     def mean_s(arm: Arm) -> float:
         return mean(sample.seconds for sample in samples[arm.name])
 
+    def speed(arm: Arm) -> float:
+        return mean(sample.counted_tokens or 1 for sample in samples[arm.name]) / mean_s(arm)
+
     for repetition in range(max_repetitions):
         latest = {arm.name: arm.measure(repetition) for arm in order_arms(arms, repetition)}
-        _check_equal_work(latest)
+        _check_equal_prompts(latest)
         for name, sample in latest.items():
             samples[name].append(sample)
         log(f"  {repetition + 1}: " + "; ".join(f"{arm.name} {latest[arm.name].seconds:.2f} s" for arm in arms))
-        fastest_peer = min((arm for arm in arms if arm.name not in _BUILDS), key=mean_s)
+        fastest_peer = max((arm for arm in arms if arm.name not in _BUILDS), key=speed)
         if repetition + 1 >= RACE_REPETITIONS:
             arms = [arm for arm in arms if arm.name in _BUILDS or arm is fastest_peer]
             if time.monotonic() + sum(map(mean_s, arms)) / 2 > end_s:
@@ -87,21 +93,20 @@ def repeat(arms: Sequence[Arm], end_s: float, max_repetitions: int, log: Log) ->
     return samples, fastest_peer.name
 
 
-def _check_equal_work(samples: Mapping[str, Sample]) -> None:
+def _check_equal_prompts(samples: Mapping[str, Sample]) -> None:
     own = samples[OWN]
     for name, sample in samples.items():
-        has_other_prompt = abs(sample.prompt_tokens - own.prompt_tokens) > _MAX_PROMPT_DIFFERENCE * own.prompt_tokens
-        if has_other_prompt or sample.counted_tokens != own.counted_tokens:
+        if abs(sample.prompt_tokens - own.prompt_tokens) > _MAX_PROMPT_DIFFERENCE * own.prompt_tokens:
             raise UserError(
-                f"{name} had {sample.prompt_tokens} prompt tokens and {sample.counted_tokens} timed ones, and dspark "
-                f"{own.prompt_tokens} and {own.counted_tokens}: nothing can be compared"
+                f"{name} had {sample.prompt_tokens} prompt tokens, and dspark {own.prompt_tokens}: "
+                "nothing can be compared"
             )
 
 
 def _summarize(samples: Sequence[Sample]) -> ArmResult:
     return ArmResult(
         [round(sample.seconds, 4) for sample in samples],
-        sum(sample.counted_tokens for sample in samples),
+        [sample.counted_tokens for sample in samples],
         round(max(sample.peak_mib for sample in samples)),
     )
 
@@ -115,12 +120,13 @@ def describe_method(programs: Programs) -> str:
 
 
 def _describe_build(program: Path) -> str:
-    """Return a build's version, with its commit if it is installed in a checkout."""
+    """Return a build's version and Python, with its commit if it is installed in a checkout."""
     version = _read_output([str(program), "--version"])
     if not version:
         raise UserError(f"{program} is no dspark command")
     commit = _read_output(["git", "-C", str(program.parent), "rev-parse", "--short=8", "HEAD"])
-    return f"{version} ({commit})" if commit else version
+    python = _read_output([str(program.resolve().with_name("python")), "--version"])
+    return f"{version} ({', '.join(filter(None, (commit, python)))})"
 
 
 def _read_output(command: Sequence[str]) -> str:

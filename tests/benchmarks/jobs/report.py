@@ -60,8 +60,8 @@ def _list_cells(job: Job, result: JobResult) -> list[str]:
 
 
 def _format_speed(arm: ArmResult) -> str:
-    if arm.counted_tokens:
-        return f"{arm.counted_tokens / sum(arm.seconds):.1f}"
+    if any(arm.counted_tokens):
+        return f"{sum(arm.counted_tokens) / sum(arm.seconds):.1f}"
     return f"{sum(arm.seconds) / len(arm.seconds):.2f} s"
 
 

@@ -12,11 +12,16 @@ from tests.benchmarks.jobs.testbed import OWN
 
 @dataclass(frozen=True, slots=True)
 class ArmResult:
-    """One arm's seconds in each repetition, its tokens in all of them, and its peak memory."""
+    """One arm's seconds and tokens in each repetition, and its peak memory."""
 
     seconds: list[float]
-    counted_tokens: int
+    counted_tokens: list[int]
     peak_mib: int
+
+    @property
+    def work_and_seconds(self) -> list[tuple[float, float]]:
+        """Return each repetition's tokens with its seconds. A job that counts no tokens has one unit of work."""
+        return [(tokens or 1, seconds) for tokens, seconds in zip(self.counted_tokens, self.seconds, strict=True)]
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,7 +36,7 @@ class JobResult:
 
     def speedup(self, over: str, of: str = OWN) -> tuple[float, float | None]:
         """Return how many times as fast one arm was as another, with the standard error if it was repeated."""
-        ratio, error = pooled_ratio(*([(1.0, seconds) for seconds in self.arms[name].seconds] for name in (of, over)))
+        ratio, error = pooled_ratio(self.arms[of].work_and_seconds, self.arms[over].work_and_seconds)
         assert ratio is not None
         return ratio, error
 

@@ -7,14 +7,15 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
 from functools import cache, partial
 
-from dspark.bench.cases import BenchCase, BenchPrompts, BenchRequest, named_case
+from dspark.bench.cases import WARM_UP_TOKENS, BenchCase, BenchPrompts, BenchRequest, named_case
+from dspark.bench.history import history
 from dspark.bench.peer_servers import ChildServer, dspark_child
 from dspark.bench.streamed_completions import SILENCE_S, Body, call
 from dspark.process.hardware.topology import default_threads
 from dspark.training.held_out import PROMPT_SETS, chat
 from tests.benchmarks import embedding_work
 from tests.benchmarks.jobs import image_prompts, tool_prompts
-from tests.benchmarks.jobs.testbed import OWN, Arm, Job, Sample, Testbed
+from tests.benchmarks.jobs.testbed import OWN, Arm, Job, Sample, Testbed, time_requests
 from tests.benchmarks.llama_servers import LLAMA, LlamaServer, PolledServer
 
 _GREETING: Body = {**chat("Hello"), "max_tokens": 8, "temperature": 0}
@@ -39,14 +40,7 @@ class ServedWorkload(ABC):
         return testbed.create_builds(job) | testbed.create_peers(job)
 
     def send(self, server: ChildServer, bodies: Sequence[Body]) -> Sample:
-        """Send all bodies at once, and count the written tokens if their number is fixed."""
-        seconds, answers, failures = server.ask(bodies, streams=len(bodies))
-        if failures:
-            raise server.failed(failures[0])
-        prompt_tokens = sum(answer.prompt_tokens for answer in answers)
-        written_tokens = sum(answer.completion_tokens for answer in answers)
-        has_fixed_length = all(body.get("ignore_eos") and body["max_tokens"] > 1 for body in bodies)
-        return Sample(seconds, server.peak_mib(), prompt_tokens, written_tokens if has_fixed_length else 0)
+        return time_requests(server, bodies)
 
     def create_arms(self, job: Job, testbed: Testbed) -> list[Arm]:
         servers = testbed.share(self.create_servers(job, testbed))
@@ -117,7 +111,11 @@ class Prefill(ServedWorkload):
 
     def plan_requests(self, own: ChildServer, testbed: Testbed) -> Requests:
         case = BenchCase("prefill", 1, prefill=testbed.scale(self.prompt_tokens))
-        return _plan_completions(case, BenchPrompts(own.tokenize, PROMPT_SETS["people"], 1, ignore_eos=True))
+        prompts = BenchPrompts(own.tokenize, PROMPT_SETS["people"], 1, ignore_eos=True)
+        return Requests(
+            [request.body() for request in prompts.warm_up(case)],
+            lambda repetition: [request.body() for request in prompts.requests(case, repetition)],
+        )
 
     def send(self, server: ChildServer, bodies: Sequence[Body]) -> Sample:
         sample = super().send(server, bodies)
@@ -147,17 +145,17 @@ class NextTurn(ServedWorkload):
     prompt_set: str
 
     def plan_requests(self, own: ChildServer, testbed: Testbed) -> Requests:
-        case = BenchCase("next turn", 1, history=testbed.scale(self.history_tokens), prompt_set=self.prompt_set)
-        max_tokens = testbed.scale(self.max_tokens)
-        prompts = BenchPrompts(own.tokenize, (), max_tokens, ignore_eos=True, tokenize_chat=own.tokenize_chat)
-        return _plan_completions(case, prompts)
+        earlier_messages = history(testbed.scale(self.history_tokens), lambda part: len(own.tokenize_chat(part)))
+        questions = PROMPT_SETS[self.prompt_set]
 
+        def ask(question: str, max_tokens: int) -> list[Body]:
+            request = BenchRequest((), max_tokens, 0.0, ignore_eos=True, question=question, cached=True)
+            return [{**_as_chat(request), "messages": [*earlier_messages, {"role": "user", "content": question}]}]
 
-def _plan_completions(case: BenchCase, prompts: BenchPrompts) -> Requests:
-    return Requests(
-        [request.body() for request in prompts.earlier_turn(case) or prompts.warm_up(case)],
-        lambda repetition: [request.body() for request in prompts.requests(case, repetition)],
-    )
+        return Requests(
+            ask("Count to ten.", WARM_UP_TOKENS),
+            lambda repetition: ask(questions[repetition % len(questions)], testbed.scale(self.max_tokens)),
+        )
 
 
 @dataclass(frozen=True)

@@ -2,13 +2,14 @@
 
 import shlex
 import sys
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Protocol
 
 from dspark.bench.peer_servers import ChildServer, ComparedCapacity, DsparkServer
 from dspark.bench.runner import BenchRunner
+from dspark.bench.streamed_completions import Body
 from dspark.process.hardware.topology import default_threads
 from tests.benchmarks.llama_servers import LLAMA, Kind, LlamaServer, Peer
 
@@ -50,6 +51,22 @@ class Sample:
     peak_mib: float
     prompt_tokens: int = 0
     counted_tokens: int = 0
+
+
+def time_requests(server: ChildServer, bodies: Sequence[Body]) -> Sample:
+    """Send all bodies at once. Count the written tokens, unless the job is to write the first token. Raises UserError.
+
+    Engines may end a JSON answer after different numbers of tokens, so such jobs compare tokens per second too.
+    """
+    seconds, answers, failures = server.ask(bodies, streams=len(bodies))
+    if failures:
+        raise server.failed(failures[0])
+    prompt_tokens = sum(answer.prompt_tokens for answer in answers)
+    written_tokens = sum(answer.completion_tokens for answer in answers)
+    max_tokens = sum(body["max_tokens"] for body in bodies)
+    if written_tokens != max_tokens and all(body.get("ignore_eos") for body in bodies):
+        raise server.failed(f"it wrote {written_tokens} tokens instead of {max_tokens}")
+    return Sample(seconds, server.peak_mib(), prompt_tokens, written_tokens if max_tokens > len(bodies) else 0)
 
 
 @dataclass(frozen=True, slots=True)
