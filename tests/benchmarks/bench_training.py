@@ -135,9 +135,9 @@ def describe_acceptance(answers, first_answers):
 def train_from_random_layers(train_options):
     prepare_options = standalone.prepare_options
 
-    def prepare_and_forbid_copies(*arguments):
+    def prepare_and_forbid_copies(*arguments, **keywords):
         # The patched modules import torch, which may happen only after the threads have been chosen.
-        prepare_options(*arguments)
+        prepare_options(*arguments, **keywords)
         for module in ("model_card", "first_weights"):
             patches.enter_context(patch(f"dspark.training.{module}.can_copy_layers", return_value=False))
 

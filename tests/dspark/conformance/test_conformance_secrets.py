@@ -1,6 +1,7 @@
 """`dspark conformance run --drafter` against a drafter that has a secret, CURVE keys or certificates."""
 
 import json
+import re
 import ssl
 import threading
 import time
@@ -102,8 +103,11 @@ def test_the_harness_takes_a_verifiers_options(tmp_path, keys, scheme):
 def test_a_missing_wrong_or_needless_secret_is_one_message(tmp_path, drafters, given, said):
     with drafter("plain+tcp", drafters) as address:
         result = run_harness(tmp_path, address, given)
-    (line,) = result.output.splitlines()
-    assert (result.exit_code, said in line, "--secret-file" in line) == (USAGE, True, True)
+    # The runner captures the whole process's output, so a log line of another thread may stand beside the message.
+    messages = [line for line in result.output.splitlines() if not re.match(r"\d{4}-\d\d-\d\dT", line)]
+    assert (result.exit_code, [said in line and "--secret-file" in line for line in messages]) == (USAGE, [True]), (
+        result.output
+    )
 
 
 def test_a_drafter_that_only_authenticates_passes_on_a_private_network(tmp_path):

@@ -73,7 +73,7 @@ def test_near_copies(text, is_near):
 
 def test_the_command_keeps_every_benchmark_out(monkeypatch):
     given = []
-    monkeypatch.setattr(standalone, "prepare_options", lambda *arguments: None)
+    monkeypatch.setattr(standalone, "prepare_options", lambda *_, **__: None)
     monkeypatch.setattr(run, "train", given.append)
     assert CliRunner().invoke(app, ["train", "--output", "nowhere"]).exit_code == 0
     near = NearCopies(given[0].excluded)

@@ -28,7 +28,7 @@ pytestmark = pytest.mark.system
 def test_the_command_makes_the_same_run(monkeypatch, words):
     seen = []
     monkeypatch.setattr(run, "train", seen.append)
-    monkeypatch.setattr(standalone, "prepare_options", lambda *_: None)
+    monkeypatch.setattr(standalone, "prepare_options", lambda *_, **__: None)
     CliRunner().invoke(cli.app, ["train", "--output", "run", *shlex.split(words)], catch_exceptions=False)
     again = shlex.split(model_card.command(seen[0]).replace("\\\n", ""))
     CliRunner().invoke(cli.app, again[1:], catch_exceptions=False)
