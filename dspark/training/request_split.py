@@ -86,8 +86,9 @@ def choose_held_out(questions: Sequence[QuestionDigests]) -> tuple[set[int], str
 
 
 def _find_groups(questions: Sequence[QuestionDigests], max_count: int) -> Iterator[_Group]:
-    """Yield the largest groups that begin alike and have at most `max_count` requests, or that nothing divides.
+    """Yield the largest groups of at most `max_count` requests that begin with the same turns.
 
+    A group is larger if no later turn tells its requests apart.
     A request that a larger group continues is in no group, and so is never held out.
     """
     pending = [(0, list(range(len(questions))))]

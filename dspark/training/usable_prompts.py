@@ -4,8 +4,8 @@ An *entry* is either a logged API request, which is answered once as the server 
 which the target answers each user turn. The file's *findings* collect what was left out or changed, and why.
 
 An export of chats looks like a log, but each of its records is then one request with a long history. So a request that
-is too long, or that the target refuses, is read as a plain conversation instead. That is not done if it continues a
-usable request, as the late turns of a real log do: their conversation is in use already.
+is too long, or that the target refuses, is read as a plain conversation instead.
+The late turns of a real log are an exception: they continue a usable request, which already covers their conversation.
 """
 
 from collections import deque

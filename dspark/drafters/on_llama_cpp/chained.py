@@ -50,7 +50,7 @@ class _Network:
             self._context.truncate(slot, count + self._position_offset)
 
     def logits(self, ids: Sequence[range]) -> Logits:
-        """Return the last pass's `DraftContext.draft_logits`. These drafters have no shortlist of `ids`."""
+        """Return the last pass's `DraftContext.draft_logits`. They cover the whole vocabulary, whatever `ids`."""
         return self._context.draft_logits(self._output_count)
 
     def _run(

@@ -119,8 +119,8 @@ class ModelEngineOptions:
     def cache_bits(self) -> str:
         """The value of `kv_cache_dtype` that identifies the KV cache's contents.
 
-        `f16` counts as `auto`, because both take two bytes a number. An engine in which their bits differ says so in
-        its `layout`.
+        `f16` counts as `auto`, because both take two bytes a number. An engine that stores different values for the
+        two formats says so in its `layout`.
         """
         return AUTO if self.kv_cache_dtype == "f16" else self.kv_cache_dtype
 

@@ -1,7 +1,8 @@
 """Converts each non-text part of a message to an image for the model, to a note in its place, or to an error.
 
-Clients resend the history in every turn, and the user does not control what a tool returns. Refusing a part of either
-would end the conversation, so only a part of a new message is refused, apart from the limit on images.
+Clients resend the history in every turn, and the user does not control what a tool returns. An error for a part in the
+history or in a tool's result would therefore end the conversation, so such a part becomes a note.
+An error is raised only for a part of a new message, or for too many images.
 """
 
 from collections.abc import Sequence

@@ -99,6 +99,7 @@ class Panels:
             needed_bytes += matrix_bytes + -matrix_bytes % _CACHE_LINE_BYTES
         self.size = 0
         """The bytes that are packed so far. Q2_0 may leave the end of the memory unused, which then takes no pages."""
+        # A background thread has been faulting in the memory's pages, which makes the kernel clear them.
         cleared_bytes = memory.end_clearing() if memory else 0
         if memory is None or memory.size_bytes < needed_bytes:
             if memory is not None:

@@ -116,7 +116,7 @@ class CreditWatch:
         return end < lease.start and not self._accepts_bare_rows()
 
     def _accepts_bare_rows(self) -> bool:
-        """Return whether tokens may be sent without taps. An MTP head would assume that it has them cached."""
+        """Return whether tokens may be sent without taps. An MTP head would take such tokens for cached ones."""
         negotiated = self._channel.connection.negotiated
         return negotiated is not None and negotiated.bare_tokens and not negotiated.reads_final_norm
 
