@@ -5,6 +5,7 @@ The settings are built by keyword, so mypy finds a renamed field. These tests fi
 
 import subprocess
 import sys
+import inspect
 from dataclasses import fields, replace
 from pathlib import Path
 from types import SimpleNamespace
@@ -49,7 +50,7 @@ def pair_with_chunk(tokens):
 
 
 def assert_arrived(settings, *groups):
-    names = {field.name for field in fields(settings)}
+    names = set(inspect.signature(type(settings)).parameters)
     for group in groups:
         expected = {field.name: str(getattr(group, field.name)) for field in fields(group) if field.name in names}
         assert expected
