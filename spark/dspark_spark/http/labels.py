@@ -40,6 +40,11 @@ from dspark_spark.requests.text_limit import TextLimit
 from dspark_spark.requests.tokenizer import ServingTokenizer, decode_with_special
 
 PROMPTS_AT_ONCE = 2 * CHOICES_AT_ONCE
+FIRST_PROMPTS = 2
+"""How many prompts run before the others, to bring the shared text into the prefix cache.
+
+The scheduler keeps a slot for each prompt that waits for that text, so more prompts would leave none for other clients.
+Two are needed to show the prefix cache where the prompts part."""
 ANSWER_PREFIX = "Answer:"
 """The text with which the server begins the model's answer, so that the next token is a label."""
 
@@ -115,7 +120,8 @@ class LabelReader:
         readings = LabelReadings([[] for _ in text_lengths])
         longest_first = sorted(range(len(text_lengths)), key=lambda index: -text_lengths[index])
         scope = cache_scope(request, fields.cache_salt)
-        for indexes in itertools.batched(longest_first, PROMPTS_AT_ONCE, strict=False):
+        later_batches = itertools.batched(longest_first[FIRST_PROMPTS:], PROMPTS_AT_ONCE, strict=False)
+        for indexes in filter(None, (longest_first[:FIRST_PROMPTS], *later_batches)):
             prompts = [await preparation.run(build_prompt, index) for index in indexes]
             requests = [self._build_request(labelled, fields.priority or 0, scope) for labelled in prompts]
             if admission.is_validate_only(request):

@@ -12,7 +12,6 @@ from dspark.models.text.readout import DECISION_HEAD, Readout
 from dspark.random_models.tiny_gguf import write_gguf
 from dspark.targets.source import open_target
 from dspark_spark.http.admission import VALIDATE_ONLY
-from dspark_spark.http.generation import CHOICES_AT_ONCE
 from tests.e2e.reading.rig import TEMPLATE, WORDS, client_of, error_of, language_model, make_tokenizer
 from tests.support.image_files import as_base64, data_url, plain_file
 from tests.support.processes import wait_until_async
@@ -153,10 +152,10 @@ async def test_many_questions_keep_their_order_and_end_with_their_client():
         )
         rig.engine.may_run.clear()
         asking = asyncio.create_task(rig.post("/v1/decisions", input="Hi", questions=questions))
-        await wait_until_async(lambda: rig.engine.running_count == CHOICES_AT_ONCE)
+        await wait_until_async(lambda: rig.engine.running_count)
         asking.cancel()
         await wait_until_async(lambda: rig.engine.running_count == 0)
-        assert len(rig.engine.requests) == 50 + CHOICES_AT_ONCE
+        assert len(rig.engine.requests) == 50 + 2  # the others took no slot while the shared text was computed
 
 
 async def test_a_wrong_request_is_refused_by_its_field_before_any_pass():
@@ -176,6 +175,8 @@ async def test_a_wrong_request_is_refused_by_its_field_before_any_pass():
         ({"input": "a" * 1000}, "input"),
         ({"input": [{"role": "user", "content": [image]}]}, "input[0].content[0].type"),
         ({"input": [{"type": "item_reference"}]}, "input[0].type"),
+        ({"input": [{"role": "assistant", "tool_calls": [{"function": {"name": "rm"}}]}]}, "input[0].tool_calls"),
+        ({"input": [{"role": "user", "content": "a", "images": ["AAAA"]}]}, "input[0].images"),
         ({"chat_template_kwargs": {"enable_thinking": True}}, "chat_template_kwargs"),
         ({"priority": -1}, "priority"),
     ]

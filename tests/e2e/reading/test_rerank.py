@@ -121,6 +121,7 @@ async def test_a_wrong_request_is_refused_by_its_field_before_any_pass(serve):
         ({"documents": "a"}, "documents"),
         ({"documents": ["a"] * 2049}, "documents"),
         ({"documents": ["a", {"title": "b"}]}, "documents[1]"),
+        ({"documents": [{"text": "a", "image": "AAAA"}]}, "documents[0].image"),
         ({"top_n": -1}, "top_n"),
         ({"truncate_prompt_tokens": 2}, "truncate_prompt_tokens"),
         ({"truncation_side": "left"}, "truncation_side"),

@@ -22,7 +22,7 @@ from dspark_spark.http.decisions.questions import (
     describe_option,
 )
 from dspark_spark.requests.chat_fields import MessageFields
-from dspark_spark.requests.errors import bad_request, clip
+from dspark_spark.requests.errors import bad_request, clip, unsupported_parameter
 from dspark_spark.requests.field_types import MAX_MESSAGES, Arguments, Content, StrictModel, Text, at_most, optional
 from dspark_spark.requests.schema import LabelFields
 
@@ -59,6 +59,10 @@ class DecisionItem(StrictModel):
 
     def read(self, path: str, media: MediaReader) -> tuple[str, str]:
         """Return the item's heading in a transcript, and its text. Raises ApiError 400."""
+        # A field of another API, such as `tool_calls`, may hold the very thing that the questions are about.
+        if unread_name := next((name for name, value in (self.model_extra or {}).items() if value), None):
+            remedy = 'put text and images into the content, and send each call as an item of the type "function_call"'
+            raise unsupported_parameter(f"{path}.{unread_name}", remedy=remedy)
         if self.type in (None, "message"):
             role = require_field(self.role, f"{path}.role", '"system", "developer", "user" or "assistant"')
             return role, _read_content(role, self.content, f"{path}.content", media)

@@ -4,7 +4,7 @@ from typing import Annotated, Any, Literal
 
 from pydantic import Field, SkipValidation
 
-from dspark_spark.requests.errors import CONTEXT_OVERFLOW_CODE, ApiError, bad_request
+from dspark_spark.requests.errors import CONTEXT_OVERFLOW_CODE, ApiError, bad_request, unsupported_parameter
 from dspark_spark.requests.field_types import WHOLE, Count, Positive, Switch, Text, optional
 from dspark_spark.requests.schema import LabelFields
 
@@ -41,6 +41,8 @@ class RerankRequest(LabelFields):
             if not isinstance(text, str):
                 path = f"documents[{index}]"
                 raise bad_request(f'{path}: give a string, or an object such as {{"text": "..."}}', path)
+            if isinstance(document, dict) and document.get("image"):
+                raise unsupported_parameter(f"documents[{index}].image", remedy="a document is text")
             texts.append(text)
         return texts
 
