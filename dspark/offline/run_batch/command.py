@@ -52,7 +52,7 @@ def run_batch(
         check_has_requests(source)
         if os.path.isfile(output_file) and output_file.samefile(input_file):
             raise UserError(f"--output-file {output_file} is the input: name another file")
-        with closing(OutputFile(output_file)) as output:
+        with closing(OutputFile(output_file, _identify_engine(model, config))) as output:
             job = BatchFileJob(source, output)
             if job.remaining_count:
                 with _connect(url, api_key_file) if url else _start_engine(model, config) as client:
@@ -63,6 +63,12 @@ def run_batch(
             else:
                 console.note("\n".join(job.summarize()))
     raise typer.Exit(1 if job.failed_count or job.remaining_count else 0)
+
+
+def _identify_engine(model: str | None, config: Path | None) -> bytes:
+    """Return what a resumed run must share with the earlier run. That is nothing for a server, which may move."""
+    options = config.read_bytes() if config and config.is_file() and os.access(config, os.R_OK) else b""
+    return os.fsencode(model or "") + options
 
 
 @contextmanager

@@ -40,10 +40,14 @@ class _StoredReply:
 
 
 class OutputFile:
-    """The output of a batch, which is locked against a second run. Its methods raise UserError."""
+    """The output of a batch, which is locked against a second run. Its methods raise UserError.
 
-    def __init__(self, path: Path) -> None:
+    `engine_identity` stands for the model and options of this run, and enters the digest of each reply.
+    """
+
+    def __init__(self, path: Path, engine_identity: bytes = b"") -> None:
         self.path = path
+        self.engine_identity = engine_identity
         self._is_stream = path.exists() and not path.is_file()  # a pipe or a terminal, which cannot be read back
         self._has_partial_line = False
         self._file = self._open(path)
@@ -75,7 +79,8 @@ class OutputFile:
             self._repair_last_line()
 
     def append_reply(self, line: BatchLine, reply: InProcessReply) -> None:
-        response = {"status_code": reply.status, "request_id": reply.body.get("id", line.digest), "body": reply.body}
+        request_id = reply.body.get("id") or line.digest(self.engine_identity)
+        response = {"status_code": reply.status, "request_id": request_id, "body": reply.body}
         error = None
         if reply.status != HTTPStatus.OK:
             error = {"code": reply.body["error"].get("code") or "request_failed", "message": reply.error_message}
@@ -88,13 +93,20 @@ class OutputFile:
     def _append(self, line: BatchLine, response: dict[str, Any] | None, error: dict[str, Any] | None) -> None:
         if self._has_partial_line:  # a write has failed, as on a full disk, and its fragment must stay the last line
             return
-        record = {"id": ID_PREFIX + line.digest, "custom_id": line.custom_id, "response": response, "error": error}
+        reply_id = ID_PREFIX + line.digest(self.engine_identity)
+        record = {"id": reply_id, "custom_id": line.custom_id, "response": response, "error": error}
         raw_line = f"{json.dumps(record)}\n".encode()
         self._has_partial_line = True
         with self._explaining_errors():
             self._file.write(raw_line)
             self._file.flush()
+            is_replaced = not self._is_stream and not _is_still_at(self._file.fileno(), Path(self._file.name))
         self._has_partial_line = False
+        if is_replaced:
+            raise UserError(
+                f"--output-file {self.path} was moved, deleted or replaced, as an editor does when it saves: "
+                "run the same command again to send the lines that it lacks"
+            )
 
     def _open(self, path: Path) -> IO[bytes]:
         with self._explaining_errors():
@@ -156,7 +168,14 @@ class OutputFile:
 
 def _lock(descriptor: int, path: Path) -> bool:
     """Lock the open file. Return False if another run has the lock, or has replaced the file since it was opened."""
-    return try_lock(descriptor) and os.path.samestat(os.fstat(descriptor), path.stat())
+    return try_lock(descriptor) and _is_still_at(descriptor, path)
+
+
+def _is_still_at(descriptor: int, path: Path) -> bool:
+    try:
+        return os.path.samestat(os.fstat(descriptor), path.stat())
+    except FileNotFoundError:
+        return False
 
 
 def _parse_reply(raw_line: bytes) -> _StoredReply | None:

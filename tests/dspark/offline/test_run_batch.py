@@ -6,17 +6,18 @@ import subprocess
 import sys
 import threading
 import tracemalloc
-from contextlib import closing
+from contextlib import closing, nullcontext
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 import pytest
+import typer
 from typer.testing import CliRunner
 
 from dspark import LLM
 from dspark.app.cli import app
 from dspark.errors import UserError
-from dspark.offline.run_batch import output_file, server_client
-from dspark.offline.run_batch.input_file import open_input
+from dspark.offline.run_batch import command, output_file, server_client
+from dspark.offline.run_batch.input_file import BatchLine, open_input
 from dspark.offline.run_batch.job import BatchFileJob
 from dspark.offline.run_batch.output_file import OutputFile
 from tests.e2e.embeddings.models import write_bert
@@ -145,8 +146,38 @@ def test_a_file_that_is_no_output_stays_as_it_is(run, output, content):
 
 def test_the_reply_to_another_request_of_the_same_id_is_not_taken(run):
     run(make_line("a", prompt="one"))
-    with pytest.raises(UserError, match="another request with the custom_id 'a'"):
+    with pytest.raises(UserError, match="custom_id 'a'.* another request than line 1"):
         run(make_line("a", prompt="two"))
+
+
+@pytest.mark.parametrize(("model", "options"), [("other", "pooling: mean"), ("first", "pooling: cls")])
+def test_the_replies_of_another_model_or_config_are_not_taken(server, tmp_path, output, monkeypatch, model, options):
+    client = server_client.ServerClient(f"127.0.0.1:{server.server_port}", None)
+    monkeypatch.setattr(command, "_start_engine", lambda model, config: nullcontext(client))
+    source, config = tmp_path / "in.jsonl", tmp_path / "config.yaml"
+    source.write_text(make_line("a"))
+
+    def run_with(model, options):
+        config.write_text(options)
+        command.run_batch(source, output, model, config)
+
+    for _ in range(2):
+        with pytest.raises(typer.Exit) as ending:
+            run_with("first", "pooling: mean")
+        assert ending.value.exit_code == 0
+    with pytest.raises(UserError, match="of another --model or --config"):
+        run_with(model, options)
+    assert len(server.received) == 1
+
+
+@pytest.mark.parametrize("is_replaced", [False, True])
+def test_a_run_ends_when_its_output_is_taken_away(tmp_path, output, is_replaced):
+    with closing(OutputFile(output)) as replies:
+        output.rename(tmp_path / "backup")
+        if is_replaced:
+            output.touch()
+        with pytest.raises(UserError, match="moved, deleted or replaced"):
+            replies.append_problem(BatchLine(1, "a", problem="wrong"))
 
 
 def test_the_errors_of_another_input_stay(run, output):
