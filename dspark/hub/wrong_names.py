@@ -106,6 +106,8 @@ def _explain_missing(name: str, path: Path) -> str:
 def _explain_folder(folder: Path) -> str:
     if has_only_an_adapter(folder):
         return f"this folder has {ONLY_AN_ADAPTER}"
+    if visible_files(folder, "*.safetensors"):
+        return "this folder has weights, but lacks their config.json: copy or download the whole model"
     models = local_paths.list_ggufs(folder) + local_paths.list_ggufs(folder, "*/*.gguf")
     for pattern in ("*/config.json", "snapshots/*/config.json"):
         models += [config.parent for config in visible_files(folder, pattern)]

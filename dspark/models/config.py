@@ -546,6 +546,8 @@ def read_text(file: Path, *, verbatim: bool = True) -> str:
     """Read a model's text file, which people also edit. Raises ModelConfigError that names it."""
     try:
         return decode(file.read_bytes(), file, verbatim=verbatim)
+    except FileNotFoundError:
+        raise ModelConfigError(f"{file} is missing: copy the whole model, or complete it with `dspark pull`") from None
     except OSError as error:
         raise ModelConfigError(f"{file} cannot be read ({error.strerror}): check its path and permissions") from None
     except TextFileError as error:

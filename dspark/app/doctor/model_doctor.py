@@ -19,7 +19,7 @@ from dspark.models.config import add_path_to_errors, read_json
 from dspark.models.engines import register
 from dspark.models.engines.decoders import DecoderEngine
 from dspark.models.engines.engine import AUTO, ModelEngineOptions
-from dspark.models.files import holes, safetensors_file
+from dspark.models.files import holes, safetensors_file, sentence_modules
 from dspark.models.files.gguf_container import GgufContainer
 from dspark.models.files.gguf_source import GgufFile
 from dspark.models.files.target_source import TargetSource
@@ -58,14 +58,15 @@ def examine(model: str, device: str = "cpu", engine: str = AUTO) -> MachineDiagn
                 f"{file}: {problem}: {_suggest_download(model, file) if is_cached else _LOCAL_FILE_REMEDY}"
             )
     report.usable = not report.findings
-    has_tokenizer = tokenizer_file(folder, "tokenizer.json").is_file()
-    if report.usable and has_tokenizer and not chat_template(folder, tokenizer_config(folder)):
-        report.findings.append("it has no chat template: a chat model lacks its tokenizer_config.json")
     if report.usable and _has_only_pytorch_weights(path):
         report.findings.append(summarize(path).refusal or f"it has {NO_SAFETENSORS}")
         report.usable = False
     if report.usable:
         _add_engine_choice(report, path, engine_options(device, engine))
+    has_tokenizer = tokenizer_file(folder, "tokenizer.json").is_file()
+    lacks_template = report.usable and has_tokenizer and not chat_template(folder, tokenizer_config(folder))
+    if lacks_template and not summarize(path).is_embedding_model:
+        report.findings.append("it has no chat template: a chat model lacks its tokenizer_config.json")
     return report
 
 
@@ -185,12 +186,19 @@ def _find_damage(file: Path) -> str | None:
             return holes.find_in_checkpoint(safetensors_file.map_raw_tensors(file), has_plain_norms=False) or None
         if is_gguf(file) and gguf_files(file.name)[0] == file.name:
             return holes.find_in_gguf(GgufContainer(file)) or None
-        if file.name == PHRASES:
-            phrases.read(file.parent, VOCAB_MAX)
-        elif file.name == "tokenizer.json":
-            stored_tokenizer(file.parent)
-        elif file.name in hub.METADATA_FILES and file.suffix == ".json":
-            read_json(file)
+        _parse_small_file(file)
     except UserError as error:
         return str(error).removeprefix(f"{file} ").rpartition(": ")[0] or str(error)  # without path and remedy
     return None
+
+
+def _parse_small_file(file: Path) -> None:
+    """Read a file other than the weights as a server would. Raises UserError."""
+    if file.name == PHRASES:
+        phrases.read(file.parent, VOCAB_MAX)
+    elif file.name == "tokenizer.json":
+        stored_tokenizer(file.parent)
+    elif file.name == sentence_modules.MODULES:  # a JSON list, unlike the others
+        sentence_modules.has_pooling(file.parent)
+    elif file.name in hub.METADATA_FILES and file.suffix == ".json":
+        read_json(file)

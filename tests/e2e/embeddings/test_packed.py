@@ -9,7 +9,9 @@ from gguf import GGMLQuantizationType
 from tokenizers import Tokenizer, pre_tokenizers, processors
 from tokenizers.models import Unigram, WordLevel, WordPiece
 
+from dspark.app.doctor import model_doctor
 from dspark.app.multi_model.folder_models import FolderModels
+from dspark.errors import UserError
 from dspark.models.config import EmbeddingModelError, ModelConfigError
 from dspark.models.engines import register
 from dspark.models.engines.engine import ModelEngineOptions
@@ -281,3 +283,17 @@ def test_a_ggufs_unigram_vocabulary_splits_as_sentencepiece_does(tmp_path):
 @pytest.mark.parametrize("instructions", step_library.usable_instructions())
 def test_every_instruction_set_gives_the_known_bits(instructions):
     assert bit_matrix.digest_encoder(instructions) == bit_matrix.KNOWN_ENCODER_DIGEST
+
+
+@pytest.mark.system
+@pytest.mark.parametrize(
+    ("missing", "finding"), [(None, None), ("1_Pooling/config.json", "dspark pull"), ("config.json", "whole model")]
+)
+def test_doctor_finds_fault_only_with_an_incomplete_folder(bert, missing, finding):
+    if missing:
+        (bert / missing).unlink()
+    try:
+        findings = model_doctor.examine(str(bert), "cpu", "auto").findings
+    except UserError as error:
+        findings = [str(error)]
+    assert [finding in text for text in findings] == ([True] if missing else [])

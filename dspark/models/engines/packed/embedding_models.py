@@ -113,7 +113,7 @@ class _PackedModel[Config: (EncoderConfig, DecoderConfig)](EmbeddingModel):
         if pooling is None:
             raise ModelConfigError(
                 f"{source.path} names no pooling, since it has no {sentence_modules.MODULES} of sentence-transformers: "
-                "give the one from its model card as --pooling mean, cls or last"
+                "fetch that file, or else give the model card's pooling as --pooling mean, cls or last"
             )
         self.pooling = pooling
         self.is_normalized = modules.is_normalized
