@@ -21,7 +21,7 @@ def parse_arguments():
     parser.add_argument("--report", type=Path, required=True, help="the folder for the history, the plot and the logs")
     parser.add_argument("--minutes", type=float, default=120.0)
     parser.add_argument("--fault-every", type=float, default=120.0, help="the seconds between two faults")
-    parser.add_argument("--pause", type=float, default=6.0, help="a client's mean pause between requests, in seconds")
+    parser.add_argument("--pause", type=float, default=3.0, help="a client's mean pause between requests, in seconds")
     parser.add_argument("--seed", type=int, default=1)
     return parser.parse_args()
 

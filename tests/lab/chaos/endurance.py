@@ -2,7 +2,7 @@
 
 A restart hides a leak, so a process is checked only if it lives from the warm-up to the end, or in the case of the
 joined machine for a good part of that time. What cannot be checked is a problem, and no pass. No check looks at a rate
-or a latency, so a busy machine gives the same verdict.
+or a latency, so a busy machine gives the same verdict as long as it answers enough requests.
 
 `--scenario endurance` never ends the first worker, so that it lives as long as the verifier. `kill`, `drain` and
 `swap_one` hit the last worker, and the faults of links hit all of them. Clients leave more of their streams, and a
@@ -13,6 +13,8 @@ The warm-up is 20 minutes, or a third of a run that is shorter than an hour. Aft
 that `report` lists:
 
 - Lives: The verifier and at least one worker live to the end. Only such processes are checked.
+- Requests: At least 2,048 requests end. The bound on memory is the same for any duration, because the allocator's
+  noise is. So a shorter run needs a shorter `--pause` to show the same leak per request.
 - Memory: A line fitted to the anonymous memory rises by at most 4 MiB or 2 %, whichever is larger.
 - Open files: From the first third to the last, the lower quartile does not rise in a worker. In the verifier it may
   rise by one connection for each client.
@@ -43,8 +45,9 @@ from tests.lab.chaos.timeline import Moment, Timeline
 
 WARM_UP_S = 20 * 60.0
 BOUND_MIB = 4.0
-"""Less than half of what a leak of 1 KiB for each request adds in the soak of the release check."""
 BOUND_SHARE = 0.02
+MIN_REQUESTS = 2048
+"""The number of requests after the warm-up at which a leak of 2 KiB for each request reaches `BOUND_MIB`."""
 PARTS = 6
 """Workers must have drafts accepted in each of this many parts: prompt lookup alone would keep acceptance high."""
 CALM_MIN = 30
@@ -72,12 +75,15 @@ def check_endurance(timeline: Timeline) -> dict[str, Any]:
     lives = {name: _list_checked_moments(name, warm) for name in warm[0].processes}
     processes = {name: _figures(name, life, timeline) for name, life in lives.items() if life}
     totals = sum_calm_drafts(warm)
+    requests = warm[-1].ended_requests - warm[0].ended_requests
     return {
         **span,
+        "requests": requests,
         "processes": processes,
         "acceptance": [round(acceptance(*third) or 0.0, 4) for third in thirds(totals)],
         "problems": [
             *_unchecked(timeline, processes),
+            *_underloaded(requests),
             *_growing(processes),
             *_overflowing(timeline.moments),
             *find_acceptance_drop(totals, LONGER),
@@ -150,6 +156,11 @@ def _unchecked(timeline: Timeline, checked: Collection[str]) -> Iterator[str]:
         yield "the endpoint and one worker must live from the warm-up to the end, or a leak cannot show"
 
 
+def _underloaded(requests: int) -> Iterator[str]:
+    if requests < MIN_REQUESTS:
+        yield f"{requests:,} requests ended after the warm-up, and a leak needs {MIN_REQUESTS:,} to show: {LONGER}"
+
+
 def _overflowing(moments: Sequence[Moment]) -> Iterator[str]:
     peak_bytes = max(moment.prefix_folder_bytes or 0 for moment in moments)
     if peak_bytes > CAPACITY_BYTES:
@@ -176,6 +187,8 @@ def endurance_lines(values: Mapping[str, Any]) -> list[str]:
     for name, row in values["processes"].items():
         cells = (f"{row[key]:>10g}{row[f'growth_{key}']:>7g}{row[f'bound_{key}']:>6g}" for key in UNITS)
         lines.append(f"{name:22}" + "".join(cells))
+    if "requests" in values:
+        lines.append(f"requests after the warm-up: {values['requests']:,}")
     if values["acceptance"]:
         lines.append(
             "first drafts accepted: {:.1%} in the first third, {:.1%} in the last".format(*values["acceptance"])

@@ -9,9 +9,9 @@ are loopback, where nothing is announced or searched.
 `--scenario joined` shortens the server's waits before a change of drafter. It does not look for slots that stay open.
 
 `--scenario joined-endurance` makes the checks of `endurance` on these processes, with images and with the prefix
-cache's disk tier. It needs llama.cpp with libmtmd. Its clients pause, so that the run can share its machine:
+cache's disk tier. It needs llama.cpp with libmtmd. The release check runs it like this:
 
-    dspark chaos --scenario joined-endurance --minutes 120 --concurrency 3 --pause 3 --fault-every 180 --deadline 600
+    dspark chaos --scenario joined-endurance --minutes 30 --concurrency 3 --pause 0.3 --fault-every 60 --deadline 600
 
 The model is always `--pair vision`, and half of the chats about images send a file that the server has never seen. The
 caches are shrunk, so that they keep evicting. The paired machine is cut off, frozen or delayed during the first 60 % of

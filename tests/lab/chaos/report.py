@@ -26,8 +26,9 @@ The other keys describe the run:
 - `inter_token_ms`: the time between tokens `inside` and `outside` of faults, as `n`, `p50`, `p99` and `max`
 - `respeculate_ms`: the time from a kill to each stream's next drafted token, which may come from prompt lookup
 - `endpoint`, inside `respeculate_ms`: the verifier's own measurement of that, for the requests that lost their worker
-- `endurance`: in endurance runs: `from_minute` and `to_minute`, the `acceptance` of the two thirds, and for each of the
-  `processes` its `mib`, `files`, `threads` and `children`, with `growth_` and `bound_` of each
+- `endurance`: in endurance runs: `from_minute` and `to_minute`, the `requests` in that time, the `acceptance` of the
+  two thirds, and for each of the `processes` its `mib`, `files`, `threads` and `children`, with `growth_` and `bound_`
+  of each
 - `program`, `pair`, `method`, `dtype`, `seed`, `workers`, `concurrency`, `minutes`, `interrupted`, `report`: facts of
   the run
 

@@ -1,4 +1,4 @@
-"""The verdict on two hours of made-up samples: a flat run passes, and each planted drift fails under its own name."""
+"""The verdict on made-up samples: a flat run passes, and each planted drift fails under its own name."""
 
 import json
 from random import Random
@@ -8,6 +8,7 @@ import typer
 from typer.testing import CliRunner
 
 from dspark.errors import UserError
+from tests.lab.chaos.endurance import MIN_JOINED_LIFE_SHARE
 from tests.lab.chaos.endurance_plot import draw
 from tests.lab.chaos.folder import HISTORY, RESULT, judge_again
 from tests.lab.chaos.joined_faults import JOINED_FAULTS
@@ -28,6 +29,7 @@ FLAT = {
     "share": lambda minute: 0.4,
     "rounds": lambda minute: 25,
     "copied": lambda minute: 0.5,
+    "requests": lambda minute: 10,
 }
 FLAT_JOINED = {
     "encoder_mib": lambda minute: 0,
@@ -40,10 +42,10 @@ FLAT_JOINED = {
 }
 
 
-def write_run(folder, minutes=120, problems=(), **changes):
+def write_run(folder, minutes=120, problems=(), planned_minutes=120, **changes):
     """A sample every 10 s. Worker 1 leaks, and is restarted; what a fault holds goes with the fault."""
     shape, random = FLAT | changes, Random(1)
-    events = [{"at": 0, "event": "load", "program": "endurance", "seconds": 7200, "concurrency": 3}]
+    events = [{"at": 0, "event": "load", "program": "endurance", "seconds": 60 * planned_minutes, "concurrency": 3}]
     rounds = accepted = copied = 0
     for at in range(0, 60 * minutes, 10):
         now = {name: function(at / 60) for name, function in shape.items()}
@@ -51,15 +53,16 @@ def write_run(folder, minutes=120, problems=(), **changes):
         rounds, accepted, copied = rounds + now["rounds"], accepted + new, copied + int(new * now["copied"])
         fault = at % 120 < 50 and at > 4800
         events += [{"at": at, "event": kind} for kind, when in (("inject", 0), ("fault", 50)) if at % 120 == when]
+        events += [{"at": at, "event": "request"}] * now["requests"]
         sizes = {"endpoint": 200 + now["mib"] + random.random() + 90 * fault, "worker 0": 170 + now["worker_mib"]}
         connected = max(now["connected"], random.randrange(4))
         files = {"endpoint": 34 + now["files"] + connected, "worker 0": 12 + now["worker_files"]}
         totals = {"verified_drafts": rounds, "accepted_tokens": accepted, "accepted_copied_tokens": copied}
         drafts = {f"spec_decode_num_{name}_total": total for name, total in totals.items()}
         sample = {
-            "rss_kib": {name: 1024 * mib for name, mib in (sizes | {"worker 1": 170 + at % 1800 / 10}).items()},
+            "rss_kib": {name: 1024 * mib for name, mib in (sizes | {"worker 1": 170 + at % 900 / 10}).items()},
             "open_files": files | {"worker 1": 12},
-            "pids": {"endpoint": 1, "worker 0": now["worker_pid"], "worker 1": 10 + at // 1800},
+            "pids": {"endpoint": 1, "worker 0": now["worker_pid"], "worker 1": 10 + at // 900},
             "drafts": drafts | {'spec_decode_num_accepted_tokens_per_pos_total{position="0"}': accepted},
         }
         events.append({"at": at, "event": "sample", **sample})
@@ -145,6 +148,27 @@ def test_each_drift_fails_the_run(tmp_path, changes, said):
     assert not values["ok"]
 
 
+@pytest.mark.parametrize(
+    ("requests_per_s", "leak_kib", "problems"),
+    [
+        (5, 0, []),
+        (5, 1, ["endurance: endpoint grew by 5."]),
+        (2, 2, ["endurance: endpoint grew by 4."]),
+        (1, 2, ["endurance: 1,190 requests ended after the warm-up"]),
+    ],
+    ids=["flat", "a leak of 1 KiB", "near the fewest requests", "too few requests for the leak to show"],
+)
+def test_half_an_hour_shows_a_leak_for_each_request_or_does_not_pass(tmp_path, requests_per_s, leak_kib, problems):
+    def mib(minute):
+        return min(minute, 10) + 60 * minute * requests_per_s * leak_kib / 1024
+
+    shape = {"mib": mib, "requests": lambda minute: 10 * requests_per_s}
+    folder = write_run(tmp_path, minutes=30, planned_minutes=30, **shape)
+    found = judge_again(folder)["problems"]
+    assert len(found) == len(problems)
+    assert all(map(str.startswith, found, problems, strict=True))
+
+
 def test_a_flat_run_with_a_joined_machine_is_checked_and_drawn(tmp_path):
     values = judge_again(write_joined_run(tmp_path))
     assert values["problems"] == []
@@ -191,6 +215,13 @@ def test_the_joined_machine_lives_long_enough_to_be_checked_and_is_then_ended():
     faults = PROGRAMS["joined-endurance"](1, 7200, 120, 1).faults
     assert {fault.kind for fault in faults} == set(JOINED_FAULTS)
     assert 70 * 60 < min(fault.at_s for fault in faults if fault.kind in ("kill_joined", "drain_joined")) < 75 * 60
+
+
+def test_the_joined_machine_is_checked_in_half_an_hour_too():
+    faults = PROGRAMS["joined-endurance"](1, 1800, 60, 1).faults
+    assert {fault.kind for fault in faults} == set(JOINED_FAULTS)
+    end_s = min(fault.at_s for fault in faults if fault.kind in ("kill_joined", "drain_joined"))
+    assert (end_s - 600) / (1800 - 600) > MIN_JOINED_LIFE_SHARE
 
 
 def test_a_run_that_goes_on_is_judged_so_far_and_does_not_pass(tmp_path):

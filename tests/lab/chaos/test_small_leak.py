@@ -1,7 +1,7 @@
 """The soak finds a leak of 1 KiB for each request in its real processes, with its real bound.
 
 To take minutes instead of hours, these runs have short answers, and neither pauses nor faults. Their length is counted
-in requests, and is less than the soak's. `pytest -s` prints the figures.
+in requests, and is about the soak's. `pytest -s` prints the figures.
 """
 
 import json

@@ -26,7 +26,7 @@ class Moment(NamedTuple):
     """One sample of the living processes, `at_s` after the load began.
 
     `calm` means that no fault is under way. `from_workers` is the total of accepted tokens without lookup drafts.
-    `prefix_folder_bytes` is None without a disk tier.
+    `prefix_folder_bytes` is None without a disk tier. `ended_requests` is the total since the load began.
     """
 
     at_s: float
@@ -35,6 +35,7 @@ class Moment(NamedTuple):
     drafts: DraftTotals
     from_workers: int
     prefix_folder_bytes: int | None
+    ended_requests: int
 
 
 @dataclass
@@ -64,6 +65,7 @@ def read_timeline(history: Path) -> Timeline:
             survivors = dict(load.get("survivors", {}))  # earlier releases did not record them
             timeline = Timeline(load["program"], float(load["seconds"]), int(load["concurrency"]), survivors)
             under_way = 0
+            ended_requests = 0
             for event in events:
                 at_s = event["at"] - load["at"]
                 kind = event["event"]
@@ -72,8 +74,10 @@ def read_timeline(history: Path) -> Timeline:
                     timeline.faults_s.append(at_s)
                 elif kind == "fault":  # logged when the fault has ended
                     under_way -= 1
+                elif kind == "request":
+                    ended_requests += 1
                 elif kind == "sample":
-                    timeline.moments.append(_moment(event, at_s, calm=not under_way))
+                    timeline.moments.append(_moment(event, at_s, ended_requests, calm=not under_way))
                 elif kind == "end":
                     break
     except OSError as error:
@@ -83,7 +87,7 @@ def read_timeline(history: Path) -> Timeline:
     return timeline
 
 
-def _moment(sample: dict[str, Any], at_s: float, calm: bool) -> Moment:
+def _moment(sample: dict[str, Any], at_s: float, ended_requests: int, calm: bool) -> Moment:
     """Parse a sample. Proxies are left out, since they belong to the test and not to the deployment."""
     threads = sample.get("threads", {})  # earlier releases did not record these three
     children = sample.get("children", {})
@@ -102,4 +106,5 @@ def _moment(sample: dict[str, Any], at_s: float, calm: bool) -> Moment:
     metrics = MetricsReading(sample["drafts"])
     counts = exercised(MetricsReading({}), metrics, workers=True, copies=False)
     folder_bytes = sample.get("prefix_folder_bytes")
-    return Moment(at_s, calm, processes, DraftTotals.of(metrics), counts["accepted_from_workers"], folder_bytes)
+    from_workers = counts["accepted_from_workers"]
+    return Moment(at_s, calm, processes, DraftTotals.of(metrics), from_workers, folder_bytes, ended_requests)
