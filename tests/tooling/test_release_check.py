@@ -574,6 +574,11 @@ def test_the_report_of_a_proof_becomes_paragraphs_and_rows():
     assert proof_report.parse_report(report) == {"Proof": ["It holds."], "Tiers": rows}
 
 
+def test_keywords_narrow_the_tests_of_a_check():
+    (check,) = make_checks({"Tests": [checks.Tests("few", "tests", 1, keywords="not seeds or [0-")]})
+    assert shlex.split(check.command)[-2:] == ["-k", "not seeds or [0-"]
+
+
 def test_every_test_file_belongs_to_exactly_one_check():
     assert len({check.name for check in checks.CHECKS}) == len(checks.CHECKS)
     parts = [line for lines in checks.LINES_BY_SUBJECT.values() for line in lines if isinstance(line, checks.Tests)]

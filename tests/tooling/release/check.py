@@ -54,6 +54,8 @@ class Tests:
     minutes: float
     needs: tuple[Need, ...] = ()
     markers: str = MARKED_TESTS
+    keywords: str = ""
+    """An expression for pytest's `-k`, which leaves out repeats. `make test-slow` and its like still run those."""
     is_isolated: bool = False
     """They start another project's program, which must not reach any network."""
     preparation: str = ""
@@ -64,6 +66,7 @@ class Tests:
         """Return the check that runs these tests. `all_paths` are those of all `Tests`."""
         inner_paths = [path for path in all_paths if PurePosixPath(self.path) in PurePosixPath(path).parents]
         arguments = ["-ra", "--durations=5", "-m", self.markers, self.path]
+        arguments += ["-k", self.keywords] if self.keywords else []
         arguments += [f"--ignore={path}" for path in inner_paths]
         command = f"{PYTHON} -m pytest {shlex.join(arguments)}"
         all_needs = self.needs
@@ -81,7 +84,7 @@ def isolate(command: str) -> str:
 
 
 def make_checks(lines_by_subject: Mapping[str, Sequence[Check | Tests]]) -> list[Check]:
-    """Make a check of each line. Every marked test under the path of some `Tests` is in exactly one of them."""
+    """Make a check of each line. Every marked test under the path of some `Tests` belongs to exactly one of them."""
     test_paths = [line.path for lines in lines_by_subject.values() for line in lines if isinstance(line, Tests)]
     checks = []
     for subject, lines in lines_by_subject.items():

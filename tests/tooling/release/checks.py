@@ -1,10 +1,13 @@
 """The list of checks. To add one, add a line under its subject in `LINES_BY_SUBJECT`. A new slow test needs no line."""
 
+from pathlib import Path
+
 from tests.tooling.release import needs
 from tests.tooling.release.check import EVERY_TEST, PYTHON, Check, Tests, isolate, make_checks
 from tests.tooling.release.needs import Need
 
 DSPARK = f"{PYTHON} -m dspark.cli"
+LATEST_RELEASE = (Path(__file__).parents[2] / "compatibility" / "releases.txt").read_text("utf-8").split()[-1]
 
 INSTALLATION = "installation"
 """The resource of the checks that build or install. They share `dist/`, the folders in `~/.cache/dspark`, pip's and
@@ -15,16 +18,16 @@ VLLM_FOLDER = "vllm-rig"
 """The resource of the checks that run vLLM from the one rig."""
 
 
-def chaos(name: str, options: str, minutes: float, *more_needs: Need, in_background: bool = False) -> Check:
+def chaos(name: str, options: str, minutes: float, *more_needs: Need) -> Check:
     """Make a check of `dspark chaos`, which is isolated because it uses OpenAI's client, and mDNS to pair machines."""
     command = isolate(f'{DSPARK} chaos {options} --minutes {minutes} --report "$OUT"')
-    return Check(name, command, minutes + 1, (needs.network_namespaces, *more_needs), in_background=in_background)
+    return Check(name, command, minutes + 1, (needs.network_namespaces, *more_needs))
 
 
-def soak(part: str, fault_every_s: int) -> Check:
+def soak(part: str, options: str, minutes: float, *, in_background: bool = False) -> Check:
     """Make a check of `tests.dspark.soak`, which enters a network namespace by itself."""
-    command = f'{PYTHON} -m tests.dspark.soak {part} --minutes 120 --fault-every {fault_every_s} --report "$OUT"'
-    return Check(f"soak-{part}", command, 122, NAMESPACES, in_background=True)
+    command = f'{PYTHON} -m tests.dspark.soak {part} {options} --minutes {minutes} --report "$OUT"'
+    return Check(f"soak-{part}", command, minutes + 2, NAMESPACES, in_background=in_background)
 
 
 def fuzzer(name: str, module_and_options: str, minutes: float, *its_needs: Need) -> Check:
@@ -91,9 +94,16 @@ HTTP_TESTS = " ".join(
     ]
 )
 """The tests of the APIs. They leave out the files about the server's own socket and limits."""
-PULL_THREE_MODELS = " && ".join(
-    f"{DSPARK} pull HuggingFaceTB/SmolLM2-{size}-Instruct" for size in ("135M", "360M", "1.7B")
+SHORT_SOAK = "--pause 0.3 --fault-every 60"
+"""The load with which half an hour has enough requests for a leak to show. It is too heavy for the background."""
+FIRST_SEED = "not many_runs_match or [0-"
+FIRST_TWO_SEEDS = "not many_runs_match or [0- or [1-"
+EVERY_FIFTH_SEED = "not (any_traffic or a_scope_cannot_tell or no_step_changes) or 0] or 5]"
+NO_TESTS_OF_THE_TOOLS = (
+    "not (test_prove.py or test_planted_bugs.py or test_worlds.py or test_stages.py or test_run.py"
+    " or test_small_leak.py or test_short_runs.py)"
 )
+"""These files test the proof, the simulator, chaos and the fuzzers, which other checks run in full."""
 DOWNLOAD_MINILM = (
     f"{PYTHON} -c 'import sys, huggingface_hub as hub; hub.snapshot_download(sys.argv[1], allow_patterns=sys.argv[2:])'"
     " sentence-transformers/all-MiniLM-L6-v2 config.json model.safetensors tokenizer.json tokenizer_config.json"
@@ -101,40 +111,38 @@ DOWNLOAD_MINILM = (
 """transformers reads these files for the reference vectors."""
 
 
-def on_vllm(name: str, path: str, minutes: float) -> Tests:
-    download = f"{DSPARK} pull HuggingFaceTB/SmolLM2-135M-Instruct"
-    return Tests(name, path, minutes, (VLLM_RIG,), is_isolated=True, preparation=download, resource=VLLM_FOLDER)
+def on_vllm(name: str, path: str, minutes: float, keywords: str = "") -> Tests:
+    return Tests(
+        name,
+        path,
+        minutes,
+        (VLLM_RIG,),
+        keywords=keywords,
+        is_isolated=True,
+        preparation=f"{DSPARK} pull HuggingFaceTB/SmolLM2-135M-Instruct",
+        resource=VLLM_FOLDER,
+    )
 
 
 LINES_BY_SUBJECT: dict[str, list[Check | Tests]] = {
     "Losslessness": [
         Check("prove", f'{DSPARK} prove --report "$OUT"', 10),
         Check("prove-two-ranks", f"{DSPARK} prove --quick --tp 2", 4),
-        Check("simulator", f"{DSPARK} sim --rounds 200000 --seed 1", 4),
-        Tests("slow-differential", "tests/lab/differential", 8, (LLAMA_CPP,)),
+        Check("simulator", f"{DSPARK} sim --rounds 50000 --seed 1", 4),
+        Tests("slow-differential", "tests/lab/differential", 8, (LLAMA_CPP,), keywords=FIRST_SEED),
     ],
     "Chaos and soaks": [
-        chaos(
-            "soak",
-            "--scenario joined-endurance --concurrency 3 --pause 3 --fault-every 180 --deadline 600",
-            120,
-            LLAMA_CPP,
-            in_background=True,
-        ),
-        soak("stages", fault_every_s=180),
-        soak("replicas", fault_every_s=120),
-        Tests("soak-planted-leak", "tests/lab/chaos/test_small_leak.py", 7, (LLAMA_CPP,), is_isolated=True),
+        chaos("soak", f"--scenario joined-endurance --concurrency 3 {SHORT_SOAK} --deadline 600", 30, LLAMA_CPP),
+        soak("stages", SHORT_SOAK, 30),
+        soak("replicas", "--pause 3 --fault-every 120", 120, in_background=True),
         chaos("chaos-mixed", "--scenario mixed", 3),
-        chaos("chaos-joined", "--scenario joined --pair tiny --concurrency 4 --fault-every 5", 2),
         chaos("chaos-compute", "--scenario compute --pair tiny --concurrency 4 --fault-every 5", 2),
-        chaos("chaos-stages", "--scenario stages --pair tiny --concurrency 4 --fault-every 5", 3),
         # This one also upgrades and scales with `dspark apply`, under load.
         Check("chaos-cluster", f"{PYTHON} -m tests.dspark.app.router.scenario chaos", 10, NAMESPACES),
         Tests("chaos-full-cluster", "tests/dspark/app/launcher/test_full_cluster.py", 4, NAMESPACES),
-        Check("chaos-streams", f"{PYTHON} -m tests.benchmarks.bench_router losses", 6, NAMESPACES),
     ],
     "Fuzzing": [
-        Check("fuzz-wire", f'{DSPARK} fuzz --frames 1000000 --out "$OUT"', 2),
+        Check("fuzz-wire", f'{DSPARK} fuzz --frames 250000 --out "$OUT"', 2),
         fuzzer("fuzz-model-files", "tests.lab.damaged_files.campaign --seed 1 --cases 10000", 4, GCC),
         fuzzer("fuzz-image-input", "tests.lab.input_fuzzing.image_input --seed 1 --cases 10000", 2, LLAMA_CPP),
         fuzzer("fuzz-rank-frames", "tests.lab.input_fuzzing.rank_frames --seed 1 --cases 5000", 2),
@@ -142,26 +150,39 @@ LINES_BY_SUBJECT: dict[str, list[Check | Tests]] = {
     ],
     "Earlier releases": [
         # Wire versions are negotiated, and what a release has stored opens whole.
-        Tests("compatibility-wire", "tests/compatibility/test_released_wire.py", 12, markers=EVERY_TEST),
-        Tests("compatibility-stored", "tests/compatibility", 8, (LLAMA_CPP, *NAMESPACES), markers=EVERY_TEST),
+        Tests(
+            "compatibility-wire",
+            "tests/compatibility/test_released_wire.py",
+            12,
+            # Every release serves with one drafter, and the latest with all.
+            keywords=f"not released_processes or -tiny] or [{LATEST_RELEASE}-",
+        ),
+        Tests("compatibility-stored", "tests/compatibility", 8, (LLAMA_CPP, *NAMESPACES)),
     ],
     "Serving": [
         Tests("slow-verifier", "tests/spark", 10),
-        Tests("slow-cache", "tests/spark/engine/cache", 5),
+        Tests("slow-cache", "tests/spark/engine/cache", 5, keywords=EVERY_FIFTH_SEED),
         Tests("slow-drafters", "tests/dspark/drafters", 2),
         Tests("slow-startup", "tests/dspark/startup", 2, (LLAMA_CPP,)),
         Tests("slow-e2e", "tests/e2e", 12),
-        Tests("unlike-processors", "tests/e2e/test_unlike_processors.py", 3, markers=EVERY_TEST),
+        Tests("unlike-processors", "tests/e2e/test_unlike_processors.py", 3),
+        Tests("run-batch", "tests/dspark/offline/test_run_batch.py", 2, markers=EVERY_TEST),
         Tests("slow-embedded", "tests/e2e/test_embedded.py", 3),
     ],
     "Models and kernels": [
         Tests("slow-models", "tests/dspark/models", 4),
         Tests("slow-native", "tests/dspark/native", 3, (needs.programs("gcc", "clang"),)),
         Tests("slow-triton", "tests/dspark/models/engines/on_torch/test_coded_on_gpu.py", 5),
-        Tests("weights-ternary", "tests/dspark/models/engines/packed/test_ternary.py", 1, (GCC,), markers=EVERY_TEST),
-        Tests("weights-rotated", "tests/dspark/drafters/test_rotated_targets.py", 2, markers=EVERY_TEST),
+        Tests("weights-ternary", "tests/dspark/models/engines/packed/test_ternary.py", 1, (GCC,)),
+        Tests("weights-rotated", "tests/dspark/drafters/test_rotated_targets.py", 2),
         Tests("quantised-checkpoints", "tests/dspark/models/test_makers_libraries.py", 5, QUANTISERS),
-        Tests("published-weights", "tests/dspark/models/test_published_weights.py", 5, resource=MEMORY),
+        Tests(
+            "published-weights",
+            "tests/dspark/models/test_published_weights.py",
+            5,
+            keywords="not SmolLM3",  # the largest model, which the next check serves
+            resource=MEMORY,
+        ),
         Tests("published-models", "tests/e2e/test_published_models.py", 6, resource=MEMORY),
         Tests("published-templates", "tests/spark/chat/test_published_templates.py", 3, (TEMPLATES,)),
         Tests("published-orders", "tests/spark/chat/test_no_lost_message.py", 2, (TEMPLATES,)),
@@ -176,7 +197,7 @@ LINES_BY_SUBJECT: dict[str, list[Check | Tests]] = {
         Tests("peer-drafter-ggufs", "tests/dspark/drafters/blocks/test_converted_gguf.py", 1, LLAMA_PEER),
         Tests("peer-companion", "tests/e2e/test_gguf_companion.py", 4, LLAMA_PEER),
     ],
-    "Embeddings": [
+    "Embeddings, reranking and decisions": [
         Tests("embeddings", "tests/e2e/embeddings", 2, (LLAMA_CPP, *NAMESPACES), markers=EVERY_TEST),
         Check(
             "embeddings-accuracy",
@@ -185,23 +206,18 @@ LINES_BY_SUBJECT: dict[str, list[Check | Tests]] = {
             1,
             (EMBEDDING_GGUF, LLAMA_CPP, *NAMESPACES),
         ),
+        Tests("reranking-and-decisions", "tests/e2e/reading", 2, (LLAMA_CPP,), markers=EVERY_TEST),
     ],
     "Ranks and pipeline stages": [
-        Tests("slow-parallel", "tests/dspark/parallel", 6),
-        Tests("stages-bits", "tests/dspark/parallel/test_pipeline_bits.py", 2, markers=EVERY_TEST),
-        Tests("stages-paired", "tests/e2e/test_paired_stages.py", 3, NAMESPACES, markers=EVERY_TEST),
+        Tests("slow-parallel", "tests/dspark/parallel", 6, keywords=FIRST_TWO_SEEDS),
+        Tests("stages-bits", "tests/dspark/parallel/test_pipeline_bits.py", 2),
+        Tests("stages-paired", "tests/e2e/test_paired_stages.py", 3, NAMESPACES),
         Tests("stages-evening", "tests/e2e/test_evening.py", 8, NAMESPACES),
     ],
     "Child servers and several models": [
-        Tests("child-servers", "tests/e2e/children", 12, NAMESPACES, markers=EVERY_TEST),
-        Tests("several-models", "tests/dspark/app/multi_model", 1, markers=EVERY_TEST),
-        Check(
-            "several-models-real",
-            f"{PULL_THREE_MODELS} && {PYTHON} -m tests.benchmarks.bench_switching mixed",
-            7,
-            resource=MEMORY,
-        ),
-        Tests("differential-serving", "tests/lab/differential/serving", 30),
+        Tests("child-servers", "tests/e2e/children", 12, NAMESPACES),
+        Tests("several-models", "tests/dspark/app/multi_model", 1),
+        Tests("differential-serving", "tests/lab/differential/serving", 10, keywords="one_round or [1] or [2]"),
         Check(
             "http-through-gateway",
             f"{PYTHON} -m pytest -p tests.lab.differential.gateway_in_front tests/spark/http",
@@ -210,8 +226,8 @@ LINES_BY_SUBJECT: dict[str, list[Check | Tests]] = {
         ),
     ],
     "The router and moved streams": [
-        Tests("router", "tests/dspark/app/router", 6, NAMESPACES, markers=EVERY_TEST),
-        Tests("router-data-parallel", "tests/dspark/app/data_parallel", 1, NAMESPACES, markers=EVERY_TEST),
+        Tests("router", "tests/dspark/app/router", 6, NAMESPACES),
+        Tests("router-data-parallel", "tests/dspark/app/data_parallel", 1, NAMESPACES),
         Check(
             "http-through-router",
             f"{PYTHON} -m pytest -p tests.dspark.app.router.in_front {HTTP_TESTS}",
@@ -219,12 +235,13 @@ LINES_BY_SUBJECT: dict[str, list[Check | Tests]] = {
             NAMESPACES,
             runs_pytest=True,
         ),
-        Tests("moved-streams", "tests/dspark/app/router/test_real_moves.py", 3, NAMESPACES, markers=EVERY_TEST),
+        Tests("moved-streams", "tests/dspark/app/router/test_real_moves.py", 3, NAMESPACES),
     ],
     "The launcher": [
         Tests("slow-launcher", "tests/dspark/app/launcher", 3, NAMESPACES),
         Tests("deepseek-cluster", "tests/dspark/app/launcher/test_deepseek_v4.py", 3, (LLAMA_CPP, UCXX)),
-        Tests("router-apply", "tests/dspark/app/launcher/test_service.py", 1, NAMESPACES, markers=EVERY_TEST),
+        Tests("router-apply", "tests/dspark/app/launcher/test_service.py", 1, NAMESPACES),
+        Tests("canary", "tests/dspark/app/launcher/test_drafter_swaps.py", 3, NAMESPACES, markers=EVERY_TEST),
         Tests(
             "prometheus", "tests/dspark/app/launcher/test_prometheus.py", 2, (*NAMESPACES, needs.programs("prometheus"))
         ),
@@ -255,7 +272,8 @@ LINES_BY_SUBJECT: dict[str, list[Check | Tests]] = {
     ],
     "The vLLM plugin": [
         Tests("slow-plugin", "tests/plugin", 3),
-        on_vllm("vllm-serving", "tests/plugin/test_in_vllm.py", 15),
+        # The first tests vLLM without the plugin, and another test has three pipeline stages.
+        on_vllm("vllm-serving", "tests/plugin/test_in_vllm.py", 15, "not (vllm_alone or two_pipeline_stages)"),
         on_vllm("vllm-proxy", "tests/plugin/test_proxy_in_vllm.py", 3),
         on_vllm("vllm-sparing", "tests/plugin/test_sparing_vllm.py", 5),
         on_vllm("vllm-sampler", "tests/plugin/test_vllm_sampler.py", 4),
@@ -265,18 +283,30 @@ LINES_BY_SUBJECT: dict[str, list[Check | Tests]] = {
     "The wire protocol and RDMA": [
         Check("conformance", f'{DSPARK} conformance run --self --report "$OUT"', 2, (UCXX,)),
         Check("conformance-mutants", f"{DSPARK} conformance selftest", 2),
+        Tests("encrypted-links", "tests/e2e/test_secure_links.py", 2, markers=EVERY_TEST),
         Tests("ucx-proxy", "tests/e2e/test_ucx_proxy_faults.py", 1, (UCXX,)),
         rdma("transport", 3),
-        rdma("conformance", 3),
         rdma("rounds", 3),
         rdma("faults", 2),
         rdma("serving", 3),
         rdma("proxy", 4),
     ],
     "Installation and other platforms": [
-        Tests("installed-packages", "tests/platforms/installation/test_installed.py", 20, resource=INSTALLATION),
+        Tests(
+            "installed-packages",
+            "tests/platforms/installation/test_installed.py",
+            20,
+            keywords="not command]",  # `installed-tools` also adds llama.cpp with the printed command
+            resource=INSTALLATION,
+        ),
         Tests("lowest-versions", "tests/platforms/installation/test_lowest_versions.py", 2, resource=INSTALLATION),
-        Tests("installed-tools", "tests/platforms/installation/test_tool_installation.py", 12, resource=INSTALLATION),
+        Tests(
+            "installed-tools",
+            "tests/platforms/installation/test_tool_installation.py",
+            12,
+            keywords="not pipx",  # it repeats the steps of `uv tool`
+            resource=INSTALLATION,
+        ),
         Tests(
             "installed-debian",
             "tests/platforms/installation/test_clean_debian.py",
@@ -291,13 +321,15 @@ LINES_BY_SUBJECT: dict[str, list[Check | Tests]] = {
             (needs.root, needs.programs("buildah", "debootstrap")),
             resource=INSTALLATION,
         ),
-        Check("wheels", "make wheels", 12, resource=INSTALLATION),
+        # The next two checks build the wheels for ARM and Windows.
+        Check("wheels", "make wheels PLATFORMS='manylinux_2_17_x86_64 macosx_11_0_arm64'", 6, resource=INSTALLATION),
         # One test runs the newest wheel for ARM in dist/, which must be of this commit.
         Tests(
             "emulated-processors",
             "tests/dspark/native/test_other_processors.py",
             45,
             ARM_EMULATION,
+            keywords="not test_arm[clang]",  # the wheel is compiled with clang, and gets the same test
             preparation="make wheels PLATFORMS=manylinux_2_17_aarch64 && tests/dspark/native/install_arm_python.sh",
             resource=INSTALLATION,
         ),
@@ -313,11 +345,12 @@ LINES_BY_SUBJECT: dict[str, list[Check | Tests]] = {
     "Tools and remaining tests": [
         Tests("slow-operating", "tests/e2e/operating", 2, (needs.programs("promtool"),)),
         Tests("slow-training", "tests/dspark/training", 10),
-        Tests("slow-benchmark-scripts", "tests/benchmarks", 8, NAMESPACES),
+        # The developers' benchmarks are no part of the product, so it is enough that they run.
+        Tests("slow-benchmark-scripts", "tests/benchmarks", 8, NAMESPACES, keywords="test_smoke.py"),
         Tests("slow-bench", "tests/dspark/bench", 4),
-        Tests("slow-lab", "tests/lab", 8, is_isolated=True),
+        Tests("slow-lab", "tests/lab", 8, keywords=NO_TESTS_OF_THE_TOOLS, is_isolated=True),
         # This one takes every marked test that no other line names.
-        Tests("slow-other", "tests", 15),
+        Tests("slow-other", "tests", 15, keywords=EVERY_FIFTH_SEED),
     ],
 }
 

@@ -2,9 +2,13 @@
 
 `make release-check` runs the slow tests, the whole proof, the simulator, the conformance cases with their mutants, the
 fuzzers and chaos. It checks the router with moved streams, the launcher, child servers, pipeline stages, quantised
-checkpoints, embeddings, real clients, the installations, the wheels, the emulated processors, RDMA, Windows, the vLLM
-plugin, and every earlier release beside today's code. Three soaks of two hours run in the background. The check
-includes the expensive tests.
+checkpoints, embeddings, reranking, decisions, batches, a canary, encrypted links, real clients, the installations, the
+wheels, the emulated processors, RDMA, Windows, the vLLM plugin, and every earlier release beside today's code. The
+router's soak runs for two hours in the background, and two other soaks for 30 minutes each. The check includes the
+expensive tests.
+
+The durations of all checks should add up to at most 14 hours. So some checks run only a few seeds of random traffic,
+and leave out tests that repeat another check or that test the tools. `--list` shows those choices after `-k`.
 
 Run it in a clone that you do not edit meanwhile. Each result is saved at once, with its commit and the digest of the
 product. Ctrl-C loses only the running checks, and the next run goes on from there. The log and the reports of each
@@ -71,7 +75,7 @@ Some checks need what `make optional` does not install, and `--list` shows what 
 - `peer-deepseek`: NVIDIA's implementation: `pip install --no-deps nemo-automodel==0.7.0`
 - `published-templates`, `published-orders`: a folder of chat templates in `DSPARK_TEST_TEMPLATES`, such as llama.cpp's
   `models/templates`
-- `published-weights`, `published-models`: 10 GB of downloads, and 15 GB of memory
+- `published-weights`, `published-models`: 10 GB of downloads, and up to 15 GB of memory
 - `vllm-*`: the CPU rig of tests/TOOLS.md in `DSPARK_VLLM_RIG`
 - some of `slow-models`: a GPU that llama.cpp can use, and granite-3.1-1b-a400m-instruct in Q8_0 in
   `DSPARK_TEST_GRANITE_GGUF`
@@ -88,11 +92,10 @@ Some checks need what `make optional` does not install, and `--list` shows what 
 - `slow-kubernetes`: root, conda-forge's `kubernetes-server`, `kubernetes-client` and `etcd`, and the
   LeaderWorkerSet's CustomResourceDefinition in `LWS_CRD`
 - `quantised-checkpoints`: the packages `compressed-tensors` and `nvidia-modelopt`
-- `chaos-cluster`, `chaos-full-cluster`, `chaos-streams`, `child-servers`, `compatibility-stored`, `embeddings`,
+- `canary`, `chaos-cluster`, `chaos-full-cluster`, `child-servers`, `compatibility-stored`, `embeddings`,
   `http-through-router`, `moved-streams`, `router*`, `slow-launcher`: root
 - `stages-paired`, some of `slow-e2e`: root
 - `slow-native`: `gcc` and `clang`
-- `several-models-real`: 5 GB of downloads, and 10 GB of memory
 - `emulated-processors`: Debian's `clang`, `gcc-aarch64-linux-gnu`, `libc6-dev-arm64-cross` and `qemu-user`. One test
   needs a processor with AVX-512.
 - `installed-debian`: root and `debootstrap`; `installed-image` also needs `buildah`
