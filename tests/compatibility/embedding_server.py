@@ -1,4 +1,4 @@
-"""Runs a server of a tiny embedding model, for the recorder and for the test that compares its answers."""
+"""Runs servers of a tiny embedding model and cross-encoder, for the recorder and the tests that compare answers."""
 
 import os
 import shutil
@@ -9,6 +9,7 @@ from unittest.mock import patch
 
 from tests.compatibility.record_wire import ROOT, started
 from tests.e2e.embeddings.models import write_bert
+from tests.e2e.embeddings.test_packed import write_checkpoint
 
 STATE_FOLDER = "embedding-server"
 """The folder of a recording that has the server's own folder, as it is while the server runs."""
@@ -24,3 +25,12 @@ def running(copy_state_to=None):
             if copy_state_to:
                 (folder,) = Path(home).glob("dspark/_servers/*/")
                 shutil.copytree(folder, copy_state_to)
+
+
+@contextmanager
+def running_cross_encoder():
+    """Yield the URL of a reranker's server. Its model is written anew each time too."""
+    with tempfile.TemporaryDirectory() as folder:
+        write_checkpoint(Path(folder), "BertForSequenceClassification", num_labels=1)
+        with started(ROOT, "serve", folder, "--port", "0", "--threads", "1") as url:
+            yield url

@@ -18,11 +18,24 @@ from dspark.app.cli import app
 from dspark.app.launcher import cluster_file
 from dspark.app.options import binding
 from dspark_spark.http.anthropic.request import MessageRequest
+from dspark_spark.http.decisions.request import DecisionRequest, SystemOneRequest
 from dspark_spark.http.infill.request import InfillRequest
+from dspark_spark.http.rerank.request import RerankRequest
 from dspark_spark.http.responses.request import ResponseRequest
 from dspark_spark.requests import schema
 
 CHAT = [{"role": "user", "content": "hello"}]
+RERANK_PATHS = ("/v1/rerank", "/v2/rerank", "/rerank")
+OPENAI_QUESTIONS = [
+    {"type": "predicate", "instructions": "Angry?", "name": "angry"},
+    {"type": "choice", "instructions": "Team?", "choices": [{"value": "a"}, {"value": "b"}]},
+    {"type": "score", "instructions": "Urgent?", "levels": [{"label": "low"}, {"label": "high"}]},
+]
+TYPESAFE_QUESTIONS = {
+    "angry": {"type": "noul", "instructions": "Angry?"},
+    "team": {"type": "choice", "instructions": "Team?", "criteria": {"a": None, "b": None}},
+    "urgency": {"type": "score", "instructions": "Urgent?", "criteria": ["low", "high"]},
+}
 BODIES = {
     "/v1/chat/completions": {
         "messages": CHAT,
@@ -40,6 +53,9 @@ BODIES = {
     "/tokenize": {"prompt": "hello"},
     "/detokenize": {"tokens": [1, 2]},
     "/v1/embeddings": {"input": ["a b", "c"]},
+    **{path: {"query": "a", "documents": ["a b", "c"]} for path in RERANK_PATHS},
+    "/v1/decisions": {"input": "hello", "questions": OPENAI_QUESTIONS},
+    "/v1/systemone": {"state": "hello", "questions": TYPESAFE_QUESTIONS},
     "/models/unload": {"model": "alias"},
 }
 FORMS = {
@@ -66,6 +82,7 @@ def request_fields():
 
     models = (schema.ChatRequest, schema.CompletionRequest, schema.TokenizeRequest, schema.DetokenizeRequest)
     models += (ResponseRequest, MessageRequest, InfillRequest, schema.EmbeddingRequest)
+    models += (RerankRequest, DecisionRequest, SystemOneRequest)
     return sorted({path for model in models for path in below(model, model.__name__)})
 
 

@@ -34,8 +34,10 @@ from dspark.targets.source import open_target
 from dspark.training import phrase_fitting
 from dspark.training.run import TrainOptions, train
 from tests.compatibility import (
+    batch_output,
     embedding_server,
     everyday_state,
+    generated_keys,
     meanings,
     moved_stream,
     real_prefixes,
@@ -44,8 +46,9 @@ from tests.compatibility import (
     stored_state,
     surface,
     user_data,
+    weight_digests,
 )
-from tests.compatibility.record_wire import RELEASES_FILE, ROOT, started
+from tests.compatibility.record_wire import RELEASES_FILE, ROOT, serving_alone, started
 from tests.conftest import TinyPair
 from tests.dspark.app.offered import offered
 from tests.dspark.app.router.routers import private_network
@@ -82,6 +85,9 @@ EMBEDDING_ROUTES = [
     "POST /tokenize",
     *(f"GET /{path}" for path in ("v1/models", "health", "ready", "version", "metrics", "docs", "openapi.json")),
 ]
+RERANK_ROUTES = [f"POST {path}" for path in meanings.RERANK_PATHS]
+READING_ROUTES = [*RERANK_ROUTES, "POST /v1/decisions", "POST /v1/systemone"]
+"""The routes on which a language model answers with probabilities."""
 GATEWAY_CONFIG = "threads: 1\nmodels:\n  target: {served-model-name: [alias], max-context: 128}\n"
 MACHINE = "target: target\nthreads: 1\nslots: 4\nmax-context: 128\nlog_format: json\n"
 ENDPOINT = """\
@@ -121,6 +127,9 @@ frequency-penalty: 0.25
 max-tokens: 512
 pipeline-parallel-size: 2
 progress-deadline-s: 300
+no-api-key: yes
+private-network: yes
+allow-zero-weights: yes
 """
 SERVE_ONLY = """\
 draft-shortlist: 64
@@ -204,6 +213,13 @@ CLUSTER_WITH_ROUTERS_AND_STAGES = {
     },
     "groups": {"main": {"ranks": ["a", "b"], "pipeline_parallel_size": 2, "progress_deadline_s": 300}},
 }
+CLUSTER_WITH_CANARY = {
+    "target": "model.gguf",
+    "private_network": True,
+    "no_api_key": True,
+    "groups": {"main": {"port": 8000}},
+    "workers": {"pool": {"replicas": 2}, "canary": {"drafter": "retrained"}},
+}
 PYTHON_API = [f"dspark.{name}" for name in EXPORTED_BY_DSPARK if name != "__version__"]
 SMALL_RUN = surface.TRAINING | {"tokens": 100, "rows": 2}
 """Fewer tokens than the command takes, since each stores the target's 128 likeliest."""
@@ -232,6 +248,7 @@ def write_files():
     shutil.copytree(ROOT / "deploy" / "examples", "clusters", ignore=shutil.ignore_patterns("kubernetes"))
     Path("clusters/with-router.yaml").write_text(yaml.safe_dump(CLUSTER_WITH_ROUTER))
     Path("clusters/with-routers-and-stages.yaml").write_text(yaml.safe_dump(CLUSTER_WITH_ROUTERS_AND_STAGES))
+    Path("clusters/with-canary.yaml").write_text(yaml.safe_dump(CLUSTER_WITH_CANARY))
     Path("clusters/with-head.yaml").write_text(yaml.safe_dump(CLUSTER_WITH_HEAD))
     Path("clusters/with-lenders.yaml").write_text(yaml.safe_dump(CLUSTER_WITH_LENDERS))
     shutil.make_archive("vectors", "zip", ROOT / "proto" / "vectors")
@@ -338,6 +355,11 @@ def write_offered():
         gateway = answered(url, GATEWAY_ROUTES)
     with embedding_server.running(copy_state_to=embedding_server.STATE_FOLDER) as url:
         embeddings = answered(url, EMBEDDING_ROUTES)
+    with embedding_server.running_cross_encoder() as url:
+        cross_encoder = answered(url, [*RERANK_ROUTES, "GET /v1/models"])
+    with serving_alone(Path("target").absolute()) as url:
+        reading = answered(url, READING_ROUTES)
+        batch_output.record(url)
     found = {
         "variables": sorted(name for name in VARIABLES if name.startswith(("DSPARK_", "VLLM_"))),
         "options": list(offered(app)),
@@ -356,6 +378,10 @@ def write_offered():
         "head": with_head,
         "gateway": gateway,
         "embeddings": embeddings,
+        "cross_encoder": cross_encoder,
+        "reading": reading,
+        "generated_keys": generated_keys.record(),
+        "weights_digest": weight_digests.record(Path("target/model.safetensors")),
         "moved_stream": moved_stream.begin(Path("target").absolute()),
         "stage_download": stored_state.describe_stage_download("head"),
         **user_data.record(),

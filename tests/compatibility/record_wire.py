@@ -56,6 +56,11 @@ def started(tree, *words):
             process.terminate()
 
 
+def serving_alone(target):
+    """Return a context in which this checkout serves `target` without drafts. It yields the URL."""
+    return started(ROOT, "serve", target, "--port", "0", "--threads", "1", "--num-speculative-tokens", "0")
+
+
 def serve(worker_tree, verifier_tree, target=PAIR.target, drafter=PAIR.drafter, capture=None):
     """The answers to a greedy request and to a sampled one. drafter: None for the one that each tree ships."""
     machine, named = ("--target", target, *MACHINE[2:]), ("--drafter", drafter) if drafter else ()

@@ -35,8 +35,10 @@ from dspark_proto import Lane
 from dspark_proto.codec_pipe.runner import run_vectors
 from dspark_proto.conformance import facts_from_file, facts_to_json
 from tests.compatibility import (
+    batch_output,
     embedding_server,
     everyday_state,
+    generated_keys,
     meanings,
     moved_stream,
     router_metrics,
@@ -44,9 +46,10 @@ from tests.compatibility import (
     stored_state,
     surface,
     user_data,
+    weight_digests,
 )
 from tests.compatibility.added_fields import known_part
-from tests.compatibility.record_wire import RELEASES, ROOT, TRIAL_VARIABLE, started
+from tests.compatibility.record_wire import RELEASES, ROOT, TRIAL_VARIABLE, serving_alone, started
 from tests.compatibility.resuming import check_resumes
 from tests.conftest import TinyPair
 from tests.dspark.app.offered import offered
@@ -486,3 +489,46 @@ class TestAfterC302d9f0:
         assert set(released["relay_metrics"]) - set(today["relay_metrics"]) == set()
         labels = {role: released["labels_by_role"][role] for role in router_metrics.ROLES}
         assert known_part(today["labels_by_role"], labels) == labels
+
+
+@pytest.mark.parametrize("recorded", [RECORDED[commit] for commit in RELEASES[9:]], ids=RELEASES[9:])
+class TestAfterC42d8d41:
+    __test__ = bool(RELEASES[9:])  # without a recording, pytest would report these as skipped
+
+    def test_reranking_and_decisions_keep_their_fields(self, recorded):
+        assert set(recorded.offered["request_fields"]) - set(meanings.request_fields()) == set()
+        with (
+            serving_alone(recorded.pair.target) as url,
+            httpx.Client(base_url=url, timeout=120, trust_env=False) as client,
+        ):
+            check_answers(client, recorded.offered["reading"])
+
+    def test_a_cross_encoder_keeps_its_fields(self, recorded):
+        with (
+            embedding_server.running_cross_encoder() as url,
+            httpx.Client(base_url=url, timeout=120, trust_env=False) as client,
+        ):
+            check_answers(client, recorded.offered["cross_encoder"])
+
+    def test_an_interrupted_batch_keeps_its_answers_and_sends_only_the_rest(self, recorded, tmp_path):
+        folder = shutil.copytree(recorded.folder / batch_output.FOLDER, tmp_path / "batch")
+        released = batch_output.read_lines_by_id(folder)
+        with serving_alone(recorded.pair.target) as url:
+            batch_output.run(folder, url)
+        today = batch_output.read_lines_by_id(folder)
+        statuses = {custom_id: json.loads(line)["response"]["status_code"] for custom_id, line in today.items()}
+        assert statuses == {"answered": 200, 7: 200, "refused": 400, "cut": 200}
+        assert len((folder / batch_output.OUTPUT_FILE).read_text("utf-8").splitlines()) == len(today)
+        for custom_id in ("answered", 7):
+            assert today[custom_id] == released[custom_id]
+
+    def test_a_server_and_a_cluster_keep_their_generated_keys(self, recorded, tmp_path):
+        subprocess.run(["tar", "xzf", recorded.folder / generated_keys.ARCHIVE, "-C", tmp_path], check=True)
+        assert generated_keys.read_or_create(tmp_path) == recorded.offered["generated_keys"]
+
+    def test_the_digest_of_all_weights_is_the_same_and_comes_from_the_cache(self, recorded, tmp_path):
+        released = recorded.offered["weights_digest"]
+        assert weight_digests.compute(recorded.pair.target / "model.safetensors", tmp_path / "empty") == released
+        cache = shutil.copytree(recorded.folder / weight_digests.FOLDER, tmp_path / "cache")
+        other_file = recorded.pair.target / "config.json"  # only a hit can give it the digest of the weights
+        assert weight_digests.compute(other_file, cache) == released
