@@ -8,13 +8,9 @@ supply what Sphinx needs beyond that. Search runs in the browser, and the site l
 import re
 from pathlib import Path
 
-import typer
 from docutils import nodes
 from pygments.lexers.special import TextLexer
 from sphinx.application import Sphinx
-
-from dspark.app import cli
-from tests.lab import command_reference
 
 UNLISTED_PAGES = [
     "dspark/checkpoints/*/README.md",
@@ -24,8 +20,6 @@ UNLISTED_PAGES = [
     "tests/benchmarks/RESULTS.md",
 ]
 """The pages that the manual links to, but that have no entry in the sidebar."""
-TESTING_COMMANDS_PAGE = "internals/testing-commands.md"
-"""The page under `docs/` that only the site has."""
 
 project = "dspark"
 extensions = ["myst_parser"]
@@ -46,12 +40,6 @@ html_show_copyright = False
 html_use_index = False
 
 
-def write_testing_commands(app: Sphinx) -> None:
-    """Write the page of the commands that test dspark, from their declarations."""
-    markdown = command_reference.developers_page(typer.main.get_command(cli.app))
-    Path(app.srcdir, "docs", TESTING_COMMANDS_PAGE).write_text(markdown, "utf-8")
-
-
 def add_sidebar(app: Sphinx, page: str, source: list[str]) -> None:
     """Build the sidebar from the index page: a group for each section, and an entry for each page that it links to."""
     if page != root_doc:
@@ -60,7 +48,6 @@ def add_sidebar(app: Sphinx, page: str, source: list[str]) -> None:
         caption = section.splitlines()[0]
         entries = "\n".join(re.findall(r"\]\(([\w./-]+\.md)\)", section))
         source[0] += f"\n```{{toctree}}\n:hidden:\n:caption: {caption}\n\n{entries}\n```\n"
-    source[0] += f"\n```{{toctree}}\n:hidden:\n\n{TESTING_COMMANDS_PAGE}\n```\n"
 
 
 def unlink_folders(app: Sphinx, page: str, source: list[str]) -> None:
@@ -97,7 +84,6 @@ def setup(app: Sphinx) -> None:
     """Register the hooks, and the kinds of code block that are shown as plain text."""
     app.add_lexer("layers", TextLexer)
     app.add_lexer("mermaid", TextLexer)
-    app.connect("builder-inited", write_testing_commands)
     app.connect("source-read", add_sidebar)
     app.connect("source-read", unlink_folders)
     app.connect("doctree-read", register_html_anchors)

@@ -1,6 +1,6 @@
-"""Writes the manual's pages of commands from their declarations.
+"""Writes the manual's page of commands from their declarations, for `make reference`.
 
-`make reference` writes the users' page, which is in git. `make docs` adds the page of the commands that test dspark.
+The page leaves out the commands that test dspark itself, which `dspark --help-all` lists.
 """
 
 import inspect
@@ -26,14 +26,6 @@ _HEAD = """\
 An option that several commands take is explained once, under [shared options](#shared-options). The names after "Also"
 are mostly those of vLLM, SGLang and llama.cpp. They are listed once, and work in other commands and in files too.
 In a `--config` file, a key is an option's name without the leading dashes."""
-_DEVELOPERS_HEAD = """\
-# Commands that test dspark
-
-These commands test and measure dspark itself. `dspark --help-all` and `dspark bench --help-all` list them, and
-[Commands and options](../reference/commands.md) has all others. `make docs` writes this page from the
-declarations in `tests/lab/commands/`, so make changes there.
-
-An option that several of them take is explained once, under [shared options](#shared-options)."""
 VARIABLES = {
     "DSPARK_API_KEY": "`dspark run`, `chat` and `stop` send this API key if no option names one.",
     "DSPARK_SHUTDOWN_TIMEOUT": "This is the default of `--shutdown-timeout`. The launcher sets it to `stop_s`.",
@@ -99,24 +91,19 @@ class Entry:
 
 def page(root: Any) -> str:
     """Return the Markdown of the users' page. `root` is the `dspark` command as typer has built it."""
-    parts = [_HEAD, *_describe_commands(root, for_developers=False)]
+    parts = [_HEAD, *_describe_commands(root)]
     parts += ["## Options that exclude each other", _CONFLICTS_HEAD, _table(_CONFLICT_COLUMNS, _list_conflicts())]
     variables = [(", ".join(f"`{name}`" for name in names.split(", ")), text) for names, text in VARIABLES.items()]
     return "\n\n".join([*parts, "## Environment variables", _table(("variable", "meaning"), variables)]) + "\n"
 
 
-def developers_page(root: Any) -> str:
-    """Return the Markdown of the page of the commands that test dspark itself."""
-    return "\n\n".join([_DEVELOPERS_HEAD, *_describe_commands(root, for_developers=True)]) + "\n"
-
-
-def _describe_commands(root: Any, *, for_developers: bool) -> list[str]:
-    """Return the paragraphs on one page's commands: their index, their sections and their shared options."""
+def _describe_commands(root: Any) -> list[str]:
+    """Return the paragraphs on the users' commands: their index, their sections and their shared options."""
     topics: dict[str, dict[str, Any]] = defaultdict(dict)
     for topic, names in help_pages.TOPICS.items():
         for name in names:
             for path, command in _leaves(root.commands[name], f"dspark {name}"):
-                if help_pages.is_for_developers(path.split()[1:]) == for_developers:
+                if not help_pages.is_for_developers(path.split()[1:]):
                     topics[topic][path] = command
     entries = {path: list(_entries(command)) for commands in topics.values() for path, command in commands.items()}
     shared = _shared(entries.values())

@@ -6,13 +6,13 @@ from pathlib import Path
 import typer
 
 from dspark.app import cli
+from dspark.app.options import help_pages
 from tests.dspark.app.offered import walk
 from tests.lab import command_reference as reference
 
 ROOT = Path(__file__).parents[3]
 COMMANDS = typer.main.get_command(cli.app)
 PAGE = reference.page(COMMANDS)
-DEVELOPERS_PAGE = reference.developers_page(COMMANDS)
 
 
 def test_the_page_is_up_to_date():
@@ -25,18 +25,17 @@ def section(page, heading):
 
 def options_named_for(command_name):
     """Return the options that a reader finds for a command: in its section, and in the groups that this names."""
-    page = PAGE if section(PAGE, command_name) else DEVELOPERS_PAGE
-    own_options, _, shared_options = section(page, command_name).partition("\nShared options: ")
+    own_options, _, shared_options = section(PAGE, command_name).partition("\nShared options: ")
     named = set(re.findall(r"\[`(--[\w-]+)`\]", shared_options)) | set(re.findall(r"^- `(--[\w-]+)", own_options, re.M))
     for group, left_out in re.findall(r"\[([^`\]]+)\]\(#[\w-]+\)(?: \(without (.*?)\))?", shared_options):
-        in_group = re.findall(r"^- `(--[\w-]+)", section(page, group), re.M)
+        in_group = re.findall(r"^- `(--[\w-]+)", section(PAGE, group), re.M)
         named |= {flag for flag in in_group if f"`{flag}`" not in left_out}
     return named
 
 
 def test_every_command_names_each_of_its_options_and_no_other():
     for path, command in walk(COMMANDS):
-        if not hasattr(command, "commands"):
+        if not hasattr(command, "commands") and not help_pages.is_for_developers(path):
             shown = {one.opts[0] for one in command.params if one.param_type_name == "option" and not one.hidden}
             assert options_named_for(f"dspark {' '.join(path)}") == shown, path
 
@@ -72,7 +71,6 @@ def test_every_variable_of_ours_is_listed():
 def test_links_use_the_anchors_that_github_makes():
     assert reference.github_anchor("The engine llama.cpp") == "the-engine-llamacpp"
     assert reference.github_anchor("A worker's `--draft_x`, too") == "a-workers---draft_x-too"
-    for page in (PAGE, DEVELOPERS_PAGE):
-        anchors = [reference.github_anchor(heading) for heading in re.findall(r"^#+ (.*)", page, re.M)]
-        for link in re.findall(r"\]\(#(.*?)\)", page):
-            assert anchors.count(link) == 1, link
+    anchors = [reference.github_anchor(heading) for heading in re.findall(r"^#+ (.*)", PAGE, re.M)]
+    for link in re.findall(r"\]\(#(.*?)\)", PAGE):
+        assert anchors.count(link) == 1, link

@@ -7,12 +7,10 @@ from functools import cache
 
 from tests.support.processes import ROOT
 
-SITE_ONLY_PAGE = ROOT / "docs/internals/testing-commands.md"
-"""`make docs` writes this page, which is not in git."""
 DOCUMENTS = [
     *(ROOT / name for name in ("README.md", "CONTRIBUTING.md", "SECURITY.md", "tests/README.md", "tests/TOOLS.md")),
     *sorted((ROOT / "tests/reports").glob("*.md")),
-    *sorted(set((ROOT / "docs").rglob("*.md")) - {SITE_ONLY_PAGE}),
+    *sorted((ROOT / "docs").rglob("*.md")),
 ]
 FURTHER_DOCUMENTS = [ROOT / "CHANGELOG.md", ROOT / "proto" / "SPEC.md"]
 SHELLS = {"sh", "bash", "zsh", "shell", "console"}
