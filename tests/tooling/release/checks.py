@@ -97,8 +97,10 @@ HTTP_TESTS = " ".join(
 SHORT_SOAK = "--pause 0.3 --fault-every 60"
 """The load with which half an hour has enough requests for a leak to show. It is too heavy for the background."""
 FIRST_SEED = "not many_runs_match or [0-"
-FIRST_TWO_SEEDS = "not many_runs_match or [0- or [1-"
+FEWER_SEEDS_ON_RANKS = "not (many_runs_match or they_do_with_every) or [0- or (many_runs_match and [1-)"
 EVERY_FIFTH_SEED = "not (any_traffic or a_scope_cannot_tell or no_step_changes) or 0] or 5]"
+FEWER_STARTS_OF_VLLM = "not (vllm_alone or two_pipeline_stages or are_refused)"
+"""The first test runs no plugin, another test has three pipeline stages, and CI checks the refusals."""
 NO_TESTS_OF_THE_TOOLS = (
     "not (test_prove.py or test_planted_bugs.py or test_worlds.py or test_stages.py or test_run.py"
     " or test_small_leak.py or test_short_runs.py)"
@@ -209,7 +211,7 @@ LINES_BY_SUBJECT: dict[str, list[Check | Tests]] = {
         Tests("reranking-and-decisions", "tests/e2e/reading", 2, (LLAMA_CPP,), markers=EVERY_TEST),
     ],
     "Ranks and pipeline stages": [
-        Tests("slow-parallel", "tests/dspark/parallel", 6, keywords=FIRST_TWO_SEEDS),
+        Tests("slow-parallel", "tests/dspark/parallel", 6, keywords=FEWER_SEEDS_ON_RANKS),
         Tests("stages-bits", "tests/dspark/parallel/test_pipeline_bits.py", 2),
         Tests("stages-paired", "tests/e2e/test_paired_stages.py", 3, NAMESPACES),
         Tests("stages-evening", "tests/e2e/test_evening.py", 8, NAMESPACES),
@@ -272,8 +274,7 @@ LINES_BY_SUBJECT: dict[str, list[Check | Tests]] = {
     ],
     "The vLLM plugin": [
         Tests("slow-plugin", "tests/plugin", 3),
-        # The first tests vLLM without the plugin, and another test has three pipeline stages.
-        on_vllm("vllm-serving", "tests/plugin/test_in_vllm.py", 15, "not (vllm_alone or two_pipeline_stages)"),
+        on_vllm("vllm-serving", "tests/plugin/test_in_vllm.py", 15, FEWER_STARTS_OF_VLLM),
         on_vllm("vllm-proxy", "tests/plugin/test_proxy_in_vllm.py", 3),
         on_vllm("vllm-sparing", "tests/plugin/test_sparing_vllm.py", 5),
         on_vllm("vllm-sampler", "tests/plugin/test_vllm_sampler.py", 4),
@@ -329,7 +330,7 @@ LINES_BY_SUBJECT: dict[str, list[Check | Tests]] = {
             "tests/dspark/native/test_other_processors.py",
             45,
             ARM_EMULATION,
-            keywords="not test_arm[clang]",  # the wheel is compiled with clang, and gets the same test
+            keywords="not test_arm[",  # the wheel gets the same test, and CI checks the bits of GCC's build
             preparation="make wheels PLATFORMS=manylinux_2_17_aarch64 && tests/dspark/native/install_arm_python.sh",
             resource=INSTALLATION,
         ),
