@@ -7,9 +7,12 @@ from contextlib import contextmanager
 from pathlib import Path
 from unittest.mock import patch
 
+import transformers
+from tokenizers import Tokenizer, pre_tokenizers, processors
+from tokenizers.models import WordLevel
+
 from tests.compatibility.record_wire import ROOT, started
 from tests.e2e.embeddings.models import write_bert
-from tests.e2e.embeddings.test_packed import write_checkpoint
 
 STATE_FOLDER = "embedding-server"
 """The folder of a recording that has the server's own folder, as it is while the server runs."""
@@ -27,10 +30,22 @@ def running(copy_state_to=None):
                 shutil.copytree(folder, copy_state_to)
 
 
+def _write_cross_encoder(folder):
+    ids = {word: index for index, word in enumerate(["<s>", "</s>", "<unk>", *"abc"])}
+    sizes = {"hidden_size": 64, "intermediate_size": 96, "num_hidden_layers": 1, "num_attention_heads": 2}
+    config = transformers.BertConfig(vocab_size=len(ids), num_labels=1, **sizes)
+    transformers.BertForSequenceClassification(config).save_pretrained(folder)
+    tokenizer = Tokenizer(WordLevel(ids, "<unk>"))
+    tokenizer.pre_tokenizer = pre_tokenizers.Whitespace()
+    markers = [("<s>", 0), ("</s>", 1)]
+    tokenizer.post_processor = processors.TemplateProcessing("<s> $A </s>", "<s> $A </s> $B:1 </s>:1", markers)
+    tokenizer.save(str(folder / "tokenizer.json"))
+
+
 @contextmanager
 def running_cross_encoder():
     """Yield the URL of a reranker's server. Its model is written anew each time too."""
     with tempfile.TemporaryDirectory() as folder:
-        write_checkpoint(Path(folder), "BertForSequenceClassification", num_labels=1)
+        _write_cross_encoder(Path(folder))
         with started(ROOT, "serve", folder, "--port", "0", "--threads", "1") as url:
             yield url
