@@ -144,7 +144,7 @@ def sibling_pair(packed_pair: TinyPair, tmp_path_factory: pytest.TempPathFactory
 @pytest.fixture(scope="session")
 def stranger_pair(packed_pair: TinyPair, tmp_path_factory: pytest.TempPathFactory) -> TinyPair:
     """The packed target, and a draft model that is often right, in another tokenizer."""
-    from dspark.random_models.tiny_pair import write_noisy_copy_with_other_tokenizer
+    from tests.support.tiny_variants import write_noisy_copy_with_other_tokenizer
 
     folder = tmp_path_factory.mktemp("small") / "other"
     return TinyPair(packed_pair.target, write_noisy_copy_with_other_tokenizer(folder, packed_pair.target))

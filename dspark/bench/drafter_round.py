@@ -25,7 +25,7 @@ from dspark.drafters.mtp import kind as mtp
 from dspark.drafters.on_llama_cpp import kind as on_llama_cpp
 from dspark.models.engines.engine import ALL_LAYERS, LLAMA, ModelEngineOptions
 from dspark.models.shapes import EMBED
-from dspark.random_models import random_gguf, tiny_gguf
+from dspark.random_models import random_gguf, tiny_vocabulary
 from dspark.targets.outline import open_outline
 
 DSPARK_QWEN3_4B = DrafterConfig(
@@ -119,7 +119,7 @@ def write_qwen_with_head(folder: Path, sizes: Mapping[str, int] | None = None, v
         metadata={**base_model.metadata, **(sizes or {})},
     )
     file = folder / "qwen.gguf"
-    random_gguf.write(file, model, "Q4_K_M", print, vocabulary=tiny_gguf.make_vocabulary("qwen35"))
+    random_gguf.write(file, model, "Q4_K_M", print, vocabulary=tiny_vocabulary.make_vocabulary("qwen35"))
     return file
 
 

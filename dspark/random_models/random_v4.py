@@ -1,12 +1,11 @@
 """Writes a checkpoint with the tensors and sizes of DeepSeek-V4's built-in drafter, and random weights.
 
-It lets `dspark doctor` and tests run the drafter without a download. The configs here are those of V4-Flash and
-V4.1-Flash, and small versions of both. The drafter has three layers (`STAGES`). *Codes* are raw FP8 or FP4 values.
+It lets `dspark doctor` and tests run the drafter without a download. The configs here are that of V4-Flash and
+a small version of it. The drafter has three layers (`STAGES`). *Codes* are raw FP8 or FP4 values.
 """
 
 import json
 import math
-import shutil
 from collections.abc import Callable, Mapping
 from functools import cache
 from pathlib import Path
@@ -15,7 +14,6 @@ from typing import Any
 import numpy as np
 
 from dspark.drafters.deepseek_v4 import config, tensors
-from dspark.errors import UserError
 from dspark.models.files import safetensors_file
 from dspark.models.files.safetensors_file import RawTensor
 from dspark.models.files.weight_files import INDEX
@@ -57,23 +55,7 @@ SMALL = {
     **{"n_routed_experts": 16, "num_experts_per_tok": 2},
 }
 """The smallest sizes that dspark's CPU kernels support."""
-_TEXT_V41 = {
-    **FLASH,
-    **{"model_type": "deepseek_v41_text", "hidden_size": 5120, "num_hidden_layers": 40, "q_lora_rank": 1280},
-    **{"n_routed_experts": 384, "dspark_n_routed_experts": 128, "dspark_num_experts_per_tok": 3},
-    **{"moe_intermediate_size": 2304, "rms_norm_eps": 1e-20, "max_position_embeddings": 1_048_576},
-    "dspark_target_layer_ids": [37, 38, 39],
-}
 
-
-def v41(**changes: Any) -> dict[str, Any]:
-    """Return the config.json of V4.1-Flash, with `changes` to its `text_config`."""
-    quantization = {"quant_method": "fp8", "weight_block_size": [32, 32], "scale_fmt": "ue8m0", "expert_dtype": "fp4"}
-    return {"model_type": "deepseek_v41", "quantization_config": quantization, "text_config": _TEXT_V41 | changes}
-
-
-FLASH_V41 = v41()
-SMALL_V41 = v41(**{name: size for name, size in SMALL.items() if size != FLASH[name]}, dspark_n_routed_experts=8)
 
 _POOL_LENGTH = 4_194_301
 """The length of the cyclic pool of random values that tensors are cut from. It is prime, so no rows are equal."""
@@ -82,48 +64,23 @@ _RMS_OF_CODES = {"FP8": 100.0, "FP4": 2.9}
 
 
 def write(directory: Path, fields: Mapping[str, Any], log: Callable[[str], None]) -> None:
-    """Write the checkpoint of the config `fields` as five shards, into a new or empty directory.
-
-    Raises UserError, and then leaves no file.
-    """
+    """Write the checkpoint of the config `fields` as five shards."""
     expected_tensors = tensors.expected_tensors(config.from_json(fields, STAGES))
     prefixes = [tensors.EMBEDDING, tensors.HEAD, *(f"mtp.{stage}." for stage in range(STAGES))]
-    needed_bytes = sum(size_in_file(name, entry) for name, entry in expected_tensors.items())
     random = np.random.default_rng(0)
-    shards = [f"model-{number:05}-of-{len(prefixes):05}.safetensors" for number in range(1, len(prefixes) + 1)]
-    if directory.exists() and (not directory.is_dir() or any(directory.iterdir())):
-        raise UserError(f"{directory} holds no checkpoint, and is not empty: name a new or empty directory")
     weight_map: dict[str, str] = {}
-    try:
-        directory.mkdir(parents=True, exist_ok=True)
-        if (free_bytes := shutil.disk_usage(directory).free) < needed_bytes:
-            raise UserError(
-                f"the checkpoint takes {needed_bytes / 1e9:.1f} GB, and {directory} has {free_bytes / 1e9:.1f} free"
-            )
-        for file, prefix in zip(shards, prefixes, strict=True):
-            log(f"writing {directory / file} ({needed_bytes / 1e9:.2f} GB in all)")
-            shard: dict[str, RawTensor] = {}
-            for name in (name for name in expected_tensors if name.startswith(prefix)):
-                shard |= _random_tensors(name, expected_tensors[name], random)
-            safetensors_file.write(directory / file, shard)
-            weight_map |= dict.fromkeys(shard, file)
-        (directory / INDEX).write_text(json.dumps({"weight_map": weight_map}))
-        (directory / "tiktoken.model").write_text("IQ== 0\n")  # the drafter only hashes the vocabulary
-        (directory / "config.json").write_text(json.dumps(fields, indent=1))
-    except BaseException as error:
-        if directory.is_dir():
-            for path in directory.iterdir():
-                if path.name in (*shards, INDEX, "tiktoken.model", "config.json"):
-                    path.unlink()
-        if isinstance(error, OSError):
-            raise UserError(f"cannot write the checkpoint to {directory}: {error}") from None
-        raise
-
-
-def size_in_file(name: str, entry: tensors.ExpectedV4Tensor) -> int:
-    """Return a tensor's size in bytes, including its scales."""
-    parts = tensors.in_file(name, entry).values()
-    return sum(math.prod(shape) * {"F32": 4, "BF16": 2}.get(dtype, 1) for dtype, shape in parts)
+    directory.mkdir(parents=True, exist_ok=True)
+    for number, prefix in enumerate(prefixes, 1):
+        file = f"model-{number:05}-of-{len(prefixes):05}.safetensors"
+        log(f"writing {directory / file}")
+        shard: dict[str, RawTensor] = {}
+        for name in (name for name in expected_tensors if name.startswith(prefix)):
+            shard |= _random_tensors(name, expected_tensors[name], random)
+        safetensors_file.write(directory / file, shard)
+        weight_map |= dict.fromkeys(shard, file)
+    (directory / INDEX).write_text(json.dumps({"weight_map": weight_map}))
+    (directory / "tiktoken.model").write_text("IQ== 0\n")  # the drafter only hashes the vocabulary
+    (directory / "config.json").write_text(json.dumps(fields, indent=1))
 
 
 def _random_tensors(name: str, entry: tensors.ExpectedV4Tensor, random: np.random.Generator) -> dict[str, RawTensor]:

@@ -1,8 +1,8 @@
-"""Writes tiny random targets, and drafters that fit them, for `dspark prove` and for tests.
+"""Writes tiny random targets, and drafters that fit them, for `dspark doctor`, `conformance` and tests.
 
 The models are real networks, but so small that their exact distributions can be computed, and compared with what
 speculative decoding samples. Each drafter is built to be right often but not always, so that both acceptance and
-rejection occur. A *packable* model has the sizes that dspark's CPU engine needs to repack its weights.
+rejection occur.
 """
 
 import json
@@ -15,17 +15,14 @@ from safetensors.torch import load_file, save_file
 from tokenizers import Tokenizer, decoders, models, pre_tokenizers
 from torch import Tensor
 
-from dspark.drafters.blocks.drafter_config import DrafterConfig, from_json
-from dspark.drafters.blocks.drafter_layouts import DFLASH2
+from dspark.drafters.blocks.drafter_config import DrafterConfig
 from dspark.drafters.blocks.shapes import drafter_shapes
 from dspark.models.config import DecoderConfig
 from dspark.models.engines.on_torch.loading import load_target, read_weights
 from dspark.models.families import from_hf
 from dspark.models.files.target_source import TargetSource
 from dspark.models.segments import Segment
-from dspark.models.shapes import EMBED
 from dspark.random_models import tiny_hybrid
-from dspark.random_models.pair_tokenizer import pair_tokenizer
 from dspark.targets.source import open_target
 from dspark.training.export import write_checkpoint
 
@@ -34,12 +31,6 @@ CHAT_TEMPLATE = (
     "{% if add_generation_prompt %}<|assistant|>{% endif %}"
 )
 SPECIALS = ("<|mask|>", "<|end|>", "<|user|>", "<|assistant|>", "<|system|>")
-LETTERS = (64, 65, 66)
-"""The ids of a, b and c."""
-PACKABLE_SIZES: dict[str, Any] = {"head_dim": 32}
-PACKABLE_SCALE = 0.04
-_PRINTABLE_TOKENS = 94
-"""The first token ids are this many visible characters of ASCII."""
 
 
 def hf_config(architecture: str = "LlamaForCausalLM", **changes: object) -> dict[str, object]:
@@ -130,11 +121,6 @@ def write_target(directory: Path, seed: int = 0, scale: float = 0.08, **changes:
     return directory
 
 
-def write_packable_target(directory: Path) -> Path:
-    """Write a target whose sizes suit dspark's CPU engine, so that it runs there as users' models do."""
-    return write_target(directory, scale=PACKABLE_SCALE, **PACKABLE_SIZES)
-
-
 def write_noisy_copy(directory: Path, target: Path, seed: int = 1) -> Path:
     """Write a draft model that is often right, because it is the target with noise on every weight."""
     shutil.copytree(target, directory)
@@ -142,28 +128,6 @@ def write_noisy_copy(directory: Path, target: Path, seed: int = 1) -> Path:
     noise = torch.Generator().manual_seed(seed)
     noisy = {name: w + 0.15 * w.std() * torch.randn(w.shape, generator=noise) for name, w in weights.items()}
     save_file(noisy, str(directory / "model.safetensors"), metadata={"format": "pt"})
-    return directory
-
-
-def write_noisy_copy_with_other_tokenizer(directory: Path, target: Path, seed: int = 1) -> Path:
-    """Write a draft model with another tokenizer: its bytes have other ids, and some pairs of bytes are one token."""
-    write_noisy_copy(directory, target, seed)
-    weights = load_file(directory / "model.safetensors")
-    letters = sorted(pre_tokenizers.ByteLevel.alphabet())
-    embedding = weights["model.embed_tokens.weight"]
-    lm_head = weights["lm_head.weight"]
-    # The spare token ids become merges: a byte, and the printable byte that the model most likely predicts after it.
-    first_byte_ids = range(LETTERS[0], LETTERS[0] + len(lm_head) - len(letters) - len(SPECIALS))
-    pairs = [(first, int((lm_head[:_PRINTABLE_TOKENS] @ embedding[first]).argmax())) for first in first_byte_ids]
-    # A merged token has the LM head row of its first byte, and the embedding of its last byte.
-    first_and_last_ids = [*((byte, byte) for byte in reversed(range(len(letters)))), *pairs]
-    first_and_last_ids += [(special, special) for special in range(len(letters), len(letters) + len(SPECIALS))]
-    weights["lm_head.weight"] = lm_head[[first for first, _ in first_and_last_ids]]
-    weights["model.embed_tokens.weight"] = embedding[[last for _, last in first_and_last_ids]]
-    save_file(weights, str(directory / "model.safetensors"), metadata={"format": "pt"})
-    tokenizer = pair_tokenizer(letters[::-1], [(letters[first], letters[last]) for first, last in pairs])
-    tokenizer.add_special_tokens(list(SPECIALS))
-    tokenizer.save(str(directory / "tokenizer.json"))
     return directory
 
 
@@ -230,46 +194,14 @@ def write_drafter(directory: Path, target: Path, seed: int = 1, **changes: objec
     config = drafter_config(source.config, markov_rank=source.config.hidden_size, **changes)
     weights = drafter_weights(config, seed)
     ids = draft_ids(config)
-    weights["markov_head.markov_w1.weight"] = _hidden_states_of_lone_tokens(source)
+    weights["markov_head.markov_w1.weight"] = hidden_states_of_lone_tokens(source)
     weights["markov_head.markov_w2.weight"] = dict(read_weights(source))["lm_head.weight"][ids]
     weights["lm_head.weight"] = weights["lm_head.weight"] * 0.05
     write_checkpoint(directory, config, weights, ids, "# tiny\n")
     return directory
 
 
-def write_dflash2(directory: Path, target: Path, seed: int = 1) -> Path:
-    """Write a DFlash 2 drafter for a tiny target, whose drafts are often, and not always, right.
-
-    It has a sliding window, and taps the embedding and the last layer. Its hidden states are all near the same vector,
-    so that the selector's codebooks act as the target's bigram table, among candidates that the noise chooses.
-    """
-    source = open_target(str(target))
-    sizes = source.config
-    dflash_config = {"block_size": 5, "mask_token_id": sizes.vocab_size - 1, "target_layer_ids": [-1, sizes.layers - 1]}
-    dflash_config |= {
-        "conv_kernel_size": 2,
-        "conv_group_size": 16,
-        "selector_rank": sizes.hidden_size,
-        "selector_top_k": 128,
-    }
-    dflash_config |= {"use_swa": True, "swa_window_size": 16, "final_logit_softcapping": 30}
-    config_json = json.loads((target / "config.json").read_text("utf-8"))
-    config_json |= {"architectures": [DFLASH2], "num_hidden_layers": 2, "dflash_config": dflash_config}
-    weights = drafter_weights(from_json(config_json), seed)
-    for name in weights:
-        if name.endswith(("o_proj.weight", "down_proj.weight", "lm_head.weight", "kernel_projection.weight")):
-            weights[name] = weights[name] * 0.05
-    weights[EMBED] = torch.ones(sizes.vocab_size, sizes.hidden_size)
-    weights["candidate_selector.hidden_projection.weight"] = torch.eye(sizes.hidden_size)
-    weights["candidate_selector.predecessor_codebook"] = _hidden_states_of_lone_tokens(source)
-    weights["candidate_selector.successor_codebook"] = dict(read_weights(source))["lm_head.weight"]
-    directory.mkdir(parents=True, exist_ok=True)
-    (directory / "config.json").write_text(json.dumps(config_json))
-    save_file(weights, str(directory / "model.safetensors"), metadata={"format": "pt"})
-    return directory
-
-
-def _hidden_states_of_lone_tokens(source: TargetSource) -> Tensor:
+def hidden_states_of_lone_tokens(source: TargetSource) -> Tensor:
     """Return the LM head's input [vocabulary, d] for each text of one token."""
     vocab_size = source.config.vocab_size
     model = load_target(source, device="cpu", dtype=torch.float32)

@@ -42,12 +42,13 @@ from dspark.hub.model_files import ModelFiles
 from dspark.models.engines.on_torch.coded import CodedExperts
 from dspark.models.engines.packed.weights import best_instructions
 from dspark.native import step_library
-from dspark.random_models.random_v4 import bf16_bits, size_in_file
+from dspark.random_models.random_v4 import bf16_bits
 from dspark.startup.speculative import SpeculativeConfig, resolve
 from dspark.targets.outline import open_outline
 from dspark_spark.drafting.client import Ask
 from dspark_spark.drafting.connect import connect
 from dspark_spark.drafting.leases import DraftLease
+from tests.support.full_size_v4 import size_in_file
 
 WARM_UP, COMMITTED = 2, 3
 """Rounds that do not count, and the positions that each round but the first adds to the context."""

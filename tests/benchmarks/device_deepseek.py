@@ -11,14 +11,14 @@ from unittest import mock
 from dspark.app.doctor.drafted_rounds import GREEDY, DraftedRounds
 from dspark.drafters.deepseek_v4 import kind
 from dspark.drafters.kind import LoadSettings
-from dspark.random_models import random_v4
 from dspark.targets.outline import open_outline
 from dspark_workers.device_chain import DeviceSampler
 from tests.benchmarks.device import DEPTH, Figure
 from tests.lab import fake_triton
 from tests.lab.fake_cuda import FakeCuda
+from tests.support import full_size_v4
 
-NARROW_V41 = random_v4.v41(
+NARROW_V41 = full_size_v4.v41(
     **dict.fromkeys(("hidden_size", "moe_intermediate_size", "q_lora_rank", "o_lora_rank", "dspark_markov_rank"), 32),
     **{"vocab_size": 64, "dspark_noise_token_id": 63, "head_dim": 32, "qk_rope_head_dim": 16},
     dspark_n_routed_experts=3,
@@ -32,7 +32,7 @@ With the Triton kernels, no launch depends on a width or on the number of expert
 def figures(folder: Path) -> Iterator[Figure]:
     """Yield the drafter's launch count, if Triton is installed. A checkpoint is written into `folder`."""
     if importlib.util.find_spec("triton"):
-        random_v4.write(folder / "v41", NARROW_V41, lambda line: None)
+        full_size_v4.write(folder / "v41", NARROW_V41, lambda line: None)
         command = [sys.executable, "-P", "-m", __name__, str(folder / "v41")]
         launches = int(subprocess.check_output(command, env=os.environ | fake_triton.ENVIRONMENT))
         yield Figure("worker, DeepSeek-V4.1, without graphs: launches for one greedy request", launches, 1876, 1200)

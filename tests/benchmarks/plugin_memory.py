@@ -26,7 +26,6 @@ from dspark.models.engines.on_torch.staging import DeviceStaging
 from dspark.models.families import from_hf
 from dspark.models.shapes import EMBED
 from dspark.random_models import tiny_pair
-from dspark.random_models.random_v4 import FLASH_V41
 from dspark.startup.speculative import SpeculativeConfig, resolve
 from dspark.targets.outline import open_outline
 from dspark.training.export import write_checkpoint
@@ -37,6 +36,7 @@ from dspark_vllm.proposer import Proposer
 from dspark_vllm.tap_plan import plan_taps
 from tests.lab.fake_cuda import FakeCuda
 from tests.lab.fake_vllm import input_batch, request_data
+from tests.support.full_size_v4 import FLASH_V41
 
 TIMEOUT_S = 120
 SLOTS = 16  # vLLM's --max-num-seqs

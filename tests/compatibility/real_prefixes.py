@@ -11,7 +11,7 @@ from pathlib import Path
 
 import httpx
 
-from dspark.random_models.tiny_gguf import write_gguf
+from tests.support.tiny_gguf import write_gguf
 
 ARCHIVE = "real-prefixes.zip"
 REQUEST = {"prompt": [5 + n * n % 191 for n in range(90)], "max_tokens": 1, "temperature": 0, "logprobs": 3}

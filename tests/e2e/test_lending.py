@@ -12,11 +12,11 @@ import httpx
 import psutil
 import pytest
 
-from dspark.random_models.tiny_gguf import write_gguf
 from dspark.startup.memory_use import MARGIN_BYTES
 from tests.dspark.app.launcher.hosts import Network
 from tests.support.processes import ROOT, WatchedProcess, wait_until
 from tests.support.rpc_servers import rpc_children
+from tests.support.tiny_gguf import write_gguf
 
 pytestmark = [pytest.mark.system, pytest.mark.usefixtures("with_llama_cpp")]
 URL = "http://127.0.0.1:8000"

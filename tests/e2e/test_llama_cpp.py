@@ -13,7 +13,6 @@ import pytest
 from dspark.models.engines import register
 from dspark.models.engines.engine import ModelEngineOptions
 from dspark.models.segments import Segment
-from dspark.random_models.tiny_gguf import BATCH_INVARIANT_OPTIONS, write_gguf
 from dspark.sampling.processors import SamplingPolicy
 from dspark.targets.source import open_target
 from tests.compatibility.record_wire import ROOT, started
@@ -21,6 +20,7 @@ from tests.dspark.models.gguf_files import write_granite
 from tests.lab.proof.chi_square import chi_square, merged_cells
 from tests.lab.proof.target_distribution import Sampling, target_distribution
 from tests.support.llama_cpp_models import write_qwen
+from tests.support.tiny_gguf import BATCH_INVARIANT_OPTIONS, write_gguf
 
 pytestmark = [pytest.mark.system, pytest.mark.usefixtures("with_llama_cpp")]
 SMALL = ("--threads", "1", "--max-context", "600", "--slots", "4")

@@ -6,10 +6,11 @@ from safetensors.torch import load_file
 from torch.nn import functional as F
 from transformers import AutoModelForCausalLM
 
-from dspark.random_models.tiny_pair import LETTERS, write_drafter, write_packable_target
+from dspark.random_models.tiny_pair import write_drafter
 from tests.conftest import TinyPair
 from tests.dspark.drafters.blocks.outside_drafters import SECOND, DFlash, Gemma4, rewrite
 from tests.e2e.roles import await_workers, drafted, verifier, worker
+from tests.support.tiny_variants import LETTERS, write_packable_target
 
 pytestmark = pytest.mark.system
 

@@ -15,17 +15,13 @@ import pytest
 
 from dspark.native import step_library
 from dspark.random_models import tiny_hybrid
-from dspark.random_models.tiny_pair import (
-    write_drafter,
-    write_noisy_copy,
-    write_noisy_copy_with_other_tokenizer,
-    write_target_with_mtp_head,
-)
+from dspark.random_models.tiny_pair import write_drafter, write_noisy_copy, write_target_with_mtp_head
 from dspark.startup.speculative import PromptLookupSettings
 from dspark.targets.loading import load_for_serving
 from dspark.targets.source import open_target
 from tests.support.processes import child
 from tests.support.rig import LENGTH, build_rig, load_parts, plain_settings, with_draft_model
+from tests.support.tiny_variants import write_noisy_copy_with_other_tokenizer
 
 pytestmark = [pytest.mark.system, pytest.mark.skipif(step_library.library() is None, reason="needs the compiled pass")]
 

@@ -13,7 +13,8 @@ from gguf import GGUFValueType
 
 from dspark.models.engines.llama_cpp.library.binding import bind, load_api
 from dspark.random_models.gguf_writer import new_gguf
-from dspark.random_models.tiny_gguf import VOCAB, make_vocabulary
+from dspark.random_models.tiny_vocabulary import make_vocabulary
+from tests.support.tiny_gguf import VOCAB
 
 VOCABULARY = make_vocabulary("gpt-2")
 SELECTED = 16

@@ -1,4 +1,4 @@
-"""The fixture that switches llama.cpp on. `dspark.random_models.tiny_gguf` writes models for it."""
+"""The fixture that switches llama.cpp on. `tests.support.tiny_gguf` writes models for it."""
 
 import importlib.util
 import json

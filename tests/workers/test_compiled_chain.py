@@ -26,6 +26,7 @@ from dspark_workers.chain import ChainSampler, ProposalBuilder
 from dspark_workers.compiled_chain import CompiledSampler
 from dspark_workers.samplers import sampler_for
 from tests.dspark.models.stored import from_tensor
+from tests.support import tiny_variants
 
 pytestmark = pytest.mark.skipif(bool(obstacle()) or not step_library.library(), reason="it needs both libraries")
 VOCAB, END = 3600, 20
@@ -154,7 +155,7 @@ def test_a_token_outside_the_vocabulary_is_left_to_python_which_names_it(network
     [("packed", True, CompiledSampler), ("packed", False, ChainSampler), ("fp32", True, ChainSampler)],
 )
 def test_a_worker_takes_it_for_a_packed_checkpoint_with_phrases(tmp_path, dtype, confidence_head, wanted):
-    target = tiny_pair.write_packable_target(tmp_path / "target")
+    target = tiny_variants.write_packable_target(tmp_path / "target")
     directory = tiny_pair.write_drafter(tmp_path / "drafter", target, confidence_head=confidence_head)
     (directory / PHRASES).write_bytes(random_phrases(np.random.default_rng(0)).packed())
     drafter = dspark_checkpoint.load(directory, open_outline(str(target)), LoadSettings("cpu", dtype, 1, 32))

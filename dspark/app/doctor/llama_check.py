@@ -18,7 +18,7 @@ from dspark.models.engines import register
 from dspark.models.engines.engine import ALL_LAYERS, LLAMA, ModelEngineOptions
 from dspark.models.segments import Segment
 from dspark.native import step_library
-from dspark.random_models import random_gguf, tiny_gguf
+from dspark.random_models import random_gguf, tiny_vocabulary
 from dspark.targets.source import open_target
 
 Rows = NDArray[np.float32]
@@ -55,7 +55,9 @@ def run(gpu: int | None) -> Iterator[tuple[str, bool, str]]:
         tiny_model = replace(
             full_size_model, vocab=1024, tied=True, thinks=False, metadata={**full_size_model.metadata, **SIZES}
         )
-        random_gguf.write(file, tiny_model, "Q4_K_M", lambda line: None, vocabulary=tiny_gguf.make_vocabulary("gpt-2"))
+        random_gguf.write(
+            file, tiny_model, "Q4_K_M", lambda line: None, vocabulary=tiny_vocabulary.make_vocabulary("gpt-2")
+        )
         cpu_results = _run_passes(file, ModelEngineOptions(LLAMA, n_gpu_layers=0))
         if gpu is not None:
             only_this_gpu = "0," * gpu + "1"

@@ -27,10 +27,11 @@ def bench_deepseek_v4(
     machine = standalone.prepare_options(str(directory), "cpu", "auto", threads, 1, 16)
     from dspark.random_models import random_v4
     from tests.benchmarks import deepseek_v4, step
+    from tests.support import full_size_v4
 
     if not (directory / "config.json").is_file():
-        whole, tiny = (random_v4.FLASH_V41, random_v4.SMALL_V41) if v41 else (random_v4.FLASH, random_v4.SMALL)
-        random_v4.write(directory, tiny if small else whole, progress)
+        whole, tiny = (full_size_v4.FLASH_V41, full_size_v4.SMALL_V41) if v41 else (random_v4.FLASH, random_v4.SMALL)
+        full_size_v4.write(directory, tiny if small else whole, progress)
     typer.echo(
         step.shown(
             deepseek_v4.run(directory, rounds, process_setup.resolve_runtime(machine).threads, progress),

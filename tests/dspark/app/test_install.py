@@ -25,9 +25,9 @@ from dspark.models.engines.engine import AUTO_LAYERS, ModelEngineOptions
 from dspark.models.engines.llama_cpp import library, llama_install
 from dspark.process.hardware import nvidia
 from dspark.process.installation import addons, packages
-from dspark.random_models.tiny_gguf import write_gguf
 from dspark.targets.source import open_target
 from tests.support.processes import ROOT
+from tests.support.tiny_gguf import write_gguf
 
 AMD, INTEL, VIRTUAL = "0x1002", "0x8086", "0x1af4"
 OURS = "-DGGML_RPC=ON -DLLAVA_BUILD=ON"

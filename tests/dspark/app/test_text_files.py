@@ -14,10 +14,10 @@ from dspark.app.serving import endpoints
 from dspark.errors import UserError
 from dspark.models.config import read_json
 from dspark.models.engines.register import read_tokenizer
-from dspark.random_models import tiny_gguf
 from dspark.targets.source import open_target
 from dspark_spark.drafting import workers_file
 from tests.dspark.models.gguf_files import write_gguf
+from tests.support import tiny_gguf
 from tests.support.processes import child
 
 TEMPLATE = "{% for m in messages %}\n[{{ m.content }}]\n{% endfor %}\n"

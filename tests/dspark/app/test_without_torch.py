@@ -15,10 +15,10 @@ from dspark.errors import UserError
 from dspark.native import step_library
 from dspark.process.hardware import nvidia
 from dspark.process.installation import packages
-from dspark.random_models.tiny_pair import write_dflash2
 from tests.conftest import TinyPair
 from tests.e2e import roles
 from tests.support.processes import child
+from tests.support.tiny_variants import write_dflash2
 from tests.support.without_torch import children_lack_torch  # noqa: F401 (a fixture)
 
 COMMAND = "needs torch, which is not installed: run `"

@@ -18,9 +18,9 @@ from dspark.errors import UserError
 from dspark.hub import file_streams, hub, hub_api
 from dspark.images import mmproj
 from dspark.models.files.weight_files import SINGLE
-from dspark.random_models.tiny_vision import write_mmproj
 from dspark.targets.source import open_target
 from tests.dspark.models.gguf_files import write_gguf
+from tests.support.tiny_vision import write_mmproj
 
 ENCODER = "tuned/mmproj-F16.gguf"
 MODELS = {

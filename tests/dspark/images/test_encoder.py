@@ -16,11 +16,11 @@ from dspark.images.encoder import MtmdEncoder
 from dspark.images.interface import EncoderError, ImageError, ImageTile
 from dspark.images.settings import TowerSettings
 from dspark.process.calls.parent import ChildProcess
-from dspark.random_models.tiny_gguf import HIDDEN, write_gguf
-from dspark.random_models.tiny_vision import QWEN_TOKEN_PIXELS, write_idefics_target, write_mmproj
 from tests.support.image_files import plain_file, saved
 from tests.support.indexer_models import write_indexer_model
 from tests.support.processes import wait_until
+from tests.support.tiny_gguf import HIDDEN, write_gguf
+from tests.support.tiny_vision import QWEN_TOKEN_PIXELS, write_idefics_target, write_mmproj
 
 pytestmark = [pytest.mark.system, pytest.mark.usefixtures("with_llama_cpp")]
 

@@ -13,7 +13,6 @@ from dspark.images.encoder import MtmdEncoder
 from dspark.models.engines.llama_cpp import llama_install
 from dspark.models.families import from_hf
 from dspark.random_models.tiny_pair import SPECIALS, hf_config, target_weights, write_target
-from dspark.random_models.tiny_vision import write_mmproj
 from dspark.startup import encoder_choice, memory
 from dspark.startup.encoder_choice import ImageRequest
 from dspark.targets.source import locate
@@ -21,6 +20,7 @@ from tests.dspark.hub.local_hub import hub  # noqa: F401 (a fixture)
 from tests.dspark.hub.other_programs import home, pulled  # noqa: F401 (a fixture)
 from tests.dspark.models.gguf_files import vocabulary_with, write_converted
 from tests.support.changed_weights import fill_with_zeros
+from tests.support.tiny_vision import write_mmproj
 
 NO_DRAFTS = '{"num_speculative_tokens": 0}'
 

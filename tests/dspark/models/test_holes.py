@@ -16,11 +16,11 @@ from dspark.models.engines.engine import ModelEngineOptions
 from dspark.models.engines.register import choose_embedding_model
 from dspark.models.files import holes
 from dspark.models.files.safetensors_file import RawTensor
-from dspark.random_models import tiny_gguf
 from dspark.targets.source import open_target
 from dspark.training import run
 from tests.dspark.training.tiny_run import options_for
 from tests.e2e.embeddings.models import write_bert
+from tests.support import tiny_gguf
 from tests.support.changed_weights import fill_with_zeros
 
 WEIGHTS = "model.safetensors"

@@ -4,9 +4,10 @@ import pytest
 from gguf import TokenType
 
 from dspark.models.engines.register import read_tokenizer
-from dspark.random_models.tiny_gguf import TEMPLATE, USER_DEFINED, write_gguf
+from dspark.random_models.tiny_vocabulary import TEMPLATE, USER_DEFINED
 from dspark.targets.identity import tokenizer_hash
 from dspark.targets.source import open_target
+from tests.support.tiny_gguf import write_gguf
 
 MARKS = (*USER_DEFINED, "<tool_call>", "<tool_response>", "</tool_response>", "[THINK]", "<unused1>", "<unused12>")
 ORDINARY = ("   ", "<table>", "</td>", "<h1>", "/nothink")

@@ -18,7 +18,7 @@ from dspark.models.shapes import check_target
 from dspark.models.text.tokenizer import from_gguf
 from dspark.random_models import random_gguf
 from dspark.random_models.random_blocks import RandomBlocks
-from dspark.random_models.tiny_gguf import make_vocabulary
+from dspark.random_models.tiny_vocabulary import make_vocabulary
 from dspark.targets.loading import load_for_serving
 from dspark.targets.source import open_target
 

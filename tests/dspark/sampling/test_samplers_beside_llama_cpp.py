@@ -12,7 +12,6 @@ from dspark import native
 from dspark.models.engines.llama_cpp import library
 from dspark.models.engines.llama_cpp.library.binding import load_api
 from dspark.models.engines.llama_cpp.tokenizer import LlamaCppTokenizer
-from dspark.random_models.tiny_gguf import write_gguf
 from dspark.sampling.dyadic import softmax64
 from dspark.sampling.processors import target_row
 from dspark.sampling.tickets import TOTAL
@@ -21,6 +20,7 @@ from dspark_spark.engine.sequence import make_initial_edits, sampling_policy
 from dspark_spark.requests.defaults import SamplingDefaults
 from dspark_spark.requests.generation_fields import GenerationFields
 from dspark_spark.requests.sampling_parameters import sampling_params
+from tests.support.tiny_gguf import write_gguf
 
 pytestmark = [pytest.mark.system, pytest.mark.usefixtures("with_llama_cpp")]
 CANDIDATE = np.dtype([("id", np.int32), ("logit", np.float32), ("p", np.float32)])

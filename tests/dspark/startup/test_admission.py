@@ -18,10 +18,10 @@ from dspark.models.description import ModelDescription
 from dspark.models.engines.engine import ModelEngine, ModelEngineOptions
 from dspark.models.engines.register import ENGINES
 from dspark.random_models.gguf_writer import declare_tensor, new_gguf, stored_bytes
-from dspark.random_models.tiny_pair import write_packable_target
 from dspark.targets.outline import open_outline
 from dspark.targets.source import locate, open_target
 from tests.dspark.models.gguf_files import vocabulary_with, write_gguf
+from tests.support.tiny_variants import write_packable_target
 
 pytestmark = pytest.mark.system
 

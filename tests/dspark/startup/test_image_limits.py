@@ -12,11 +12,11 @@ from dspark.images import tower_process
 from dspark.images.encoder import MtmdEncoder
 from dspark.images.settings import TowerSettings
 from dspark.models.engines.llama_cpp.library.mtmd import TileGrid
-from dspark.random_models.tiny_vision import write_mmproj
 from dspark.startup import encoder_choice, image_limits
 from dspark.startup.image_limits import TokenLimits
 from tests.dspark.drafters.on_llama_cpp import tiny
 from tests.support.indexer_models import write_indexer_model
+from tests.support.tiny_vision import write_mmproj
 
 pytestmark = [pytest.mark.system, pytest.mark.usefixtures("with_llama_cpp")]
 

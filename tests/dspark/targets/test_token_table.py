@@ -7,7 +7,6 @@ import pytest
 from dspark.drafters.translation.vocabulary import TranslationVocabulary
 from dspark.models.text.tokenizer import ChatTokenizer
 from dspark.process.files import derived_cache
-from dspark.random_models.tiny_gguf import write_gguf
 from dspark.targets import token_table
 from dspark.targets.identity import tokenizer_hash
 from dspark.targets.outline import open_outline
@@ -15,6 +14,7 @@ from dspark.targets.source import open_target
 from dspark.targets.token_table import TokenTable
 from dspark_workers.server import WorkerSettings, build
 from tests.dspark.drafters.translation.vocabularies import TEXT, copy_with_another_token, vocabulary
+from tests.support.tiny_gguf import write_gguf
 
 
 @pytest.fixture(autouse=True)

@@ -22,6 +22,7 @@ from dspark.training.export import write_checkpoint
 from dspark_proto import Lane
 from tests.dspark.drafters.on_llama_cpp.served import letters
 from tests.dspark.training.serving import served_with
+from tests.support import tiny_variants
 from tests.support.rotated_models import write_copy, write_hybrid
 
 pytestmark = pytest.mark.system
@@ -38,7 +39,7 @@ ENGINES = ["packed", "llama.cpp"]
 
 @pytest.fixture(scope="module")
 def target(tmp_path_factory):
-    return tiny_pair.write_packable_target(tmp_path_factory.mktemp("target"))
+    return tiny_variants.write_packable_target(tmp_path_factory.mktemp("target"))
 
 
 def write_drafter(folder, target, **changes):

@@ -15,7 +15,6 @@ from dspark.app import cli
 from dspark.app.serving import cores
 from dspark.drafters.blocks import drafter_config, phrases
 from dspark.drafters.blocks.on_torch.drafter import DrafterCheckpoint
-from dspark.random_models import tiny_pair
 from dspark.targets.source import open_target
 from dspark.training import phrase_fitting, run
 from dspark.training.corpus import read_progress, stored_settings
@@ -24,6 +23,7 @@ from tests.dspark.drafters.blocks.given_phrases import trusting
 from tests.dspark.drafters.on_llama_cpp.served import letters
 from tests.dspark.training.conftest import no_head
 from tests.dspark.training.serving import served_with
+from tests.support import tiny_variants
 
 pytestmark = [
     pytest.mark.system,
@@ -68,7 +68,7 @@ def fit_phrases_that_gain(text, *_):
 def folder(tmp_path_factory):
     """A folder with a target, and with what the commands `NEW` and `TUNED` have written."""
     folder = tmp_path_factory.mktemp("guide")
-    target = tiny_pair.write_packable_target(folder / "target")
+    target = tiny_variants.write_packable_target(folder / "target")
     settings = json.loads((target / "tokenizer_config.json").read_text())
     settings["chat_template"] = "{{ greeting }}" + settings["chat_template"]
     (target / "tokenizer_config.json").write_text(json.dumps(settings))

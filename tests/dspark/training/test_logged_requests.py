@@ -19,7 +19,7 @@ from dspark.errors import UserError
 from dspark.models.engines.on_torch.loading import load_target
 from dspark.models.engines.packed.target import PackedTarget
 from dspark.models.segments import Segment
-from dspark.random_models.tiny_pair import CHAT_TEMPLATE, PACKABLE_SIZES, drafter_config, write_target
+from dspark.random_models.tiny_pair import CHAT_TEMPLATE, drafter_config, write_target
 from dspark.targets.source import open_target
 from dspark.training import corpus_plan, prompt_file, run
 from dspark.training.api_requests import CHAT, MESSAGES, RESPONSES, find_request
@@ -35,6 +35,7 @@ from dspark_spark.http import EndpointSettings, build_app
 from dspark_spark.monitoring.metrics import ServerMetrics
 from tests.dspark.training.conftest import SETTINGS, no_head, quiet
 from tests.dspark.training.tiny_run import options_for
+from tests.support.tiny_variants import PACKABLE_SIZES
 
 pytestmark = pytest.mark.system
 

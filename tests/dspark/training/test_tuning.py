@@ -28,6 +28,7 @@ from dspark.training.trainer import Trainer, TrainSettings, read_state
 from tests.dspark.drafters.blocks.given_phrases import trusting
 from tests.dspark.training.serving import served_with
 from tests.dspark.training.tiny_run import options_for
+from tests.support import tiny_variants
 
 pytestmark = pytest.mark.system
 needs_library = pytest.mark.skipif(native.choice().library is None, reason="phrases need the compiled library")
@@ -51,7 +52,7 @@ def without_plots(monkeypatch):
 
 @pytest.fixture(scope="module")
 def target(tmp_path_factory):
-    return tiny_pair.write_packable_target(tmp_path_factory.mktemp("target"))
+    return tiny_variants.write_packable_target(tmp_path_factory.mktemp("target"))
 
 
 @pytest.fixture

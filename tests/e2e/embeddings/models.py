@@ -5,8 +5,8 @@ import string
 import gguf
 import numpy as np
 
-from dspark.random_models import tiny_gguf
 from dspark.random_models.gguf_writer import new_gguf
+from tests.support import tiny_gguf
 
 MEAN = 1
 CLS = 2

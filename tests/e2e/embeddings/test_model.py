@@ -17,7 +17,7 @@ from dspark.models.engines.engine import ModelEngineOptions
 from dspark.models.engines.llama_cpp import library, llama_install, messages
 from dspark.models.engines.llama_cpp.embedding_model import LlamaEmbeddingModel
 from dspark.process.children.signals import exit_on_signals
-from dspark.random_models import tiny_gguf
+from dspark.random_models import tiny_vocabulary
 from dspark.random_models.gguf_writer import new_gguf
 from dspark.startup.model_summary import summarize
 from dspark.targets.source import GgufSource
@@ -182,7 +182,7 @@ def test_commands_say_what_the_file_is_for(tmp_path, command, said):
 
 
 def write_header(path, architecture, sizes, add_keys=lambda writer: None):
-    with new_gguf(path, architecture, sizes, tiny_gguf.make_vocabulary("gpt-2")) as writer:
+    with new_gguf(path, architecture, sizes, tiny_vocabulary.make_vocabulary("gpt-2")) as writer:
         add_keys(writer)
         writer.add_tensor("token_embd.weight", np.ones((4, 4), np.float32))
     return path

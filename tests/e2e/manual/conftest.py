@@ -7,7 +7,8 @@ from tests.e2e.manual.terminal import Terminal
 @pytest.fixture(scope="session")
 def pair_of_the_manual(tmp_path_factory):
     """Write a tiny target and a drafter with the shipped drafters' block size, so that printed depths are valid."""
-    from dspark.random_models.tiny_pair import write_drafter, write_packable_target
+    from dspark.random_models.tiny_pair import write_drafter
+    from tests.support.tiny_variants import write_packable_target
 
     folder = tmp_path_factory.mktemp("manual")
     target = write_packable_target(folder / "target")

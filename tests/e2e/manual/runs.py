@@ -11,12 +11,12 @@ from functools import cache
 import httpx
 import pytest
 
-from dspark.random_models.tiny_gguf import write_gguf
-from dspark.random_models.tiny_vision import write_mmproj
 from tests.e2e.manual.blocks import printed
 from tests.e2e.manual.terminal import end, value_of
 from tests.support.image_files import plain_file
 from tests.support.processes import ROOT
+from tests.support.tiny_gguf import write_gguf
+from tests.support.tiny_vision import write_mmproj
 
 NOT_RUN = {
     r".*--device cuda": "it needs a GPU",

@@ -9,13 +9,13 @@ from openai.types import Decision
 from dspark.images.interface import ImageTile
 from dspark.models.engines.llama_cpp.engine import LlamaCppEngine
 from dspark.models.text.readout import DECISION_HEAD, Readout
-from dspark.random_models.tiny_gguf import write_gguf
 from dspark.targets.source import open_target
 from dspark_spark.http.admission import VALIDATE_ONLY
 from dspark_spark.http.generation import CHOICES_AT_ONCE
 from tests.e2e.reading.rig import TEMPLATE, WORDS, client_of, error_of, language_model, make_tokenizer
 from tests.support.image_files import as_base64, data_url, plain_file
 from tests.support.processes import wait_until_async
+from tests.support.tiny_gguf import write_gguf
 
 PREDICATE = {"type": "predicate", "instructions": "Angry?"}
 NOUL = {"type": "noul", "instructions": "Angry?"}

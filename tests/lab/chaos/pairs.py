@@ -56,12 +56,8 @@ class Pair:
 
 def tiny_pair(directory: Path, method: str = DSPARK, *, translated: bool = False, recurrent: bool = False) -> Pair:
     """Random weights, the same in every run."""
-    from dspark.random_models.tiny_pair import (
-        write_drafter,
-        write_noisy_copy,
-        write_noisy_copy_with_other_tokenizer,
-        write_packable_target,
-    )
+    from dspark.random_models.tiny_pair import write_drafter, write_noisy_copy
+    from tests.support.tiny_variants import write_noisy_copy_with_other_tokenizer, write_packable_target
 
     target = (_write_hybrid if recurrent else write_packable_target)(directory / "target")
     write_same_tokenizer = write_noisy_copy if method == DRAFT_MODEL else write_drafter
@@ -75,7 +71,7 @@ def vision_pair(directory: Path, method: str = DSPARK) -> Pair:
     """Write a tiny GGUF and its image encoder, which takes milliseconds for an image. Raises UserError."""
     from dspark.models.engines.llama_cpp.llama_install import mtmd_obstacle
     from dspark.random_models.tiny_pair import write_drafter
-    from dspark.random_models.tiny_vision import write_mmproj, write_packable_idefics_target
+    from tests.support.tiny_vision import write_mmproj, write_packable_idefics_target
 
     if method == DRAFT_MODEL:
         raise UserError(f"--pair {VISION} has no draft model: use another --method")
@@ -92,7 +88,7 @@ def llama_pair(directory: Path, method: str = DRAFT_MODEL) -> Pair:
     """Random weights with a sliding window. In fp32 throughout, so that no batch changes a text. Raises UserError."""
     from dspark.models.engines import register
     from dspark.models.engines.engine import LLAMA, ModelEngineOptions
-    from dspark.random_models.tiny_gguf import BATCH_INVARIANT_OPTIONS, write_gguf
+    from tests.support.tiny_gguf import BATCH_INVARIANT_OPTIONS, write_gguf
 
     register.candidates(ModelEngineOptions(LLAMA))
     noises = (0.0,) if method == PROMPT_LOOKUP else (0.0, 0.04, 0.05)

@@ -8,9 +8,10 @@ from unittest.mock import patch
 
 from safetensors.torch import load_file, save_file
 
-from dspark.random_models import tiny_gguf, tiny_pair
+from dspark.random_models import tiny_pair
 from tests.dspark.drafters.mtp import qwen4_head
 from tests.dspark.drafters.on_llama_cpp import tiny
+from tests.support import tiny_gguf, tiny_variants
 from tests.support.indexer_models import write_indexer_model
 from tests.support.llama_cpp_models import write_qwen
 
@@ -134,7 +135,7 @@ MODELS = {
     "window-lookup": with_sliding_window(uses_prompt_lookup=True),
     "bidirectional-dspark": Model(write_bidirectional, tiny_pair.write_drafter, contexts=(1100,)),
     "bidirectional-translated": Model(
-        write_bidirectional, tiny_pair.write_noisy_copy_with_other_tokenizer, contexts=(1100,)
+        write_bidirectional, tiny_variants.write_noisy_copy_with_other_tokenizer, contexts=(1100,)
     ),
     "muse-dspark": Model(write_muse_glimmer, tiny_pair.write_drafter, contexts=(1100,)),
     "muse-dspark-two_ranks": Model(write_muse_glimmer, tiny_pair.write_drafter, contexts=(1100,), ranks=2),

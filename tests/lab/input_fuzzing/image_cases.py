@@ -18,7 +18,6 @@ from dspark.images.decoding import MAX_DECODED_PIXELS, decode_image
 from dspark.images.encoder import MtmdEncoder
 from dspark.images.interface import ImageError, ImageTile
 from dspark.images.settings import TowerSettings
-from dspark.random_models.tiny_vision import write_idefics_target, write_mmproj
 from dspark_spark.http import EndpointSettings
 from tests.lab.input_fuzzing.campaign import ACCEPTED, REFUSED, print_outcomes
 from tests.lab.input_fuzzing.image_files import damage_file, whole_files
@@ -26,6 +25,7 @@ from tests.lab.input_fuzzing.mutations import damage_bytes, damage_tree
 from tests.spark.chat import families
 from tests.spark.http.conftest import running_endpoint
 from tests.support.image_files import as_base64, data_url, saved
+from tests.support.tiny_vision import write_idefics_target, write_mmproj
 
 MAX_MESSAGE_CHARACTERS = 1000
 """An error that is longer quotes too much of the request."""

@@ -63,7 +63,8 @@ class Pair:
 @contextmanager
 def tiny_pair() -> Iterator[Pair]:
     """A pair of random weights (the same in every run), in a directory of its own."""
-    from dspark.random_models.tiny_pair import write_drafter, write_packable_target
+    from dspark.random_models.tiny_pair import write_drafter
+    from tests.support.tiny_variants import write_packable_target
 
     with tempfile.TemporaryDirectory(prefix="dspark-prove-") as name:
         target = write_packable_target(Path(name) / "target")
@@ -79,7 +80,7 @@ def with_draft_model(pair: Pair) -> Pair:
 
 def with_other_tokens(pair: Pair) -> Pair:
     """The same target, for which a model with another tokenizer drafts."""
-    from dspark.random_models.tiny_pair import write_noisy_copy_with_other_tokenizer
+    from tests.support.tiny_variants import write_noisy_copy_with_other_tokenizer
 
     drafter = write_noisy_copy_with_other_tokenizer(pair.target.with_name("stranger"), pair.target)
     return Pair(pair.target, drafter, "draft_model")
@@ -87,7 +88,7 @@ def with_other_tokens(pair: Pair) -> Pair:
 
 def with_dflash2(pair: Pair) -> Pair:
     """The same target, for which a DFlash 2 drafts."""
-    from dspark.random_models.tiny_pair import write_dflash2
+    from tests.support.tiny_variants import write_dflash2
 
     return Pair(pair.target, write_dflash2(pair.target.with_name("dflash2"), pair.target), "dflash")
 

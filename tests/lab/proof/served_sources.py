@@ -13,7 +13,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
 
-from dspark.random_models.tiny_pair import LETTERS, byte_tokenizer
+from dspark.random_models.tiny_pair import byte_tokenizer
 from dspark.sampling.logit_edits import LogitEdits
 from dspark.sampling.processors import SamplingPolicy
 from tests.lab.proof import pauses, tier2, tier3
@@ -22,6 +22,7 @@ from tests.lab.proof.served_pair import PROMPT, Pair, Served, Worker, serve
 from tests.lab.proof.target_distribution import Sampling, target_distribution
 from tests.lab.proof.tier2 import TIER, Sizes
 from tests.lab.proof.trials import Evidence
+from tests.support.tiny_variants import LETTERS
 
 Log = Callable[[str], None]
 _FEW = Sampling(SamplingPolicy(2.0, top_k=3), LogitEdits(logit_bias=dict.fromkeys(LETTERS, 50.0)))

@@ -21,8 +21,8 @@ from pathlib import Path
 
 import pytest
 
-from dspark.random_models.tiny_gguf import write_gguf
 from tests.support.installations import ROOT, call, clean, make_repository
+from tests.support.tiny_gguf import write_gguf
 
 pytestmark = pytest.mark.install
 

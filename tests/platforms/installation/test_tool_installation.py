@@ -18,10 +18,10 @@ from pathlib import Path
 import pytest
 
 from dspark.models.files.gguf_source import embedded_gguf
-from dspark.random_models.tiny_gguf import write_gguf
 from tests.dspark.hub.local_hub import hub  # noqa: F401
 from tests.support.installations import ROOT, call, commit_all, make_repository
 from tests.support.processes import wait_until
+from tests.support.tiny_gguf import write_gguf
 
 pytestmark = pytest.mark.install
 

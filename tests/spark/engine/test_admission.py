@@ -9,10 +9,10 @@ import pytest
 
 from dspark.models.engines import register
 from dspark.models.engines.engine import ModelEngineOptions
-from dspark.random_models import tiny_gguf
 from dspark.targets.source import open_target
 from dspark_spark.engine.cache.prefix_files import PrefixFiles
 from dspark_spark.engine.scheduler import MAX_OVERTAKES
+from tests.support import tiny_gguf
 from tests.support.cache_server import message
 from tests.support.described_target import DescribedTarget, serve
 from tests.support.state_models import END, continuation, spoiled

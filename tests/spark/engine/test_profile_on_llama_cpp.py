@@ -7,9 +7,9 @@ import pytest
 from dspark.models.engines import register
 from dspark.models.engines.engine import ModelEngineOptions
 from dspark.models.engines.llama_cpp import engine
-from dspark.random_models.tiny_gguf import write_gguf
 from dspark.targets.source import open_target
 from dspark_spark.engine.pacing.pass_times import MAX_PROFILED_TOKENS, make_forward_timer
+from tests.support.tiny_gguf import write_gguf
 
 pytestmark = [pytest.mark.system, pytest.mark.usefixtures("with_llama_cpp")]
 

@@ -14,10 +14,10 @@ from safetensors.torch import load, save_file
 
 from dspark.app.launcher import probes
 from dspark.errors import UserError
-from dspark.random_models.tiny_gguf import write_gguf
 from dspark.random_models.tiny_pair import write_drafter, write_target
 from tests.dspark.app.launcher.conftest import PATIENCE_S, PATIENT, SECRET, complete, gone
 from tests.support.processes import wait_until
+from tests.support.tiny_gguf import write_gguf
 
 pytestmark = pytest.mark.system
 

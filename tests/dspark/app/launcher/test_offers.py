@@ -5,9 +5,9 @@ import pytest
 from dspark.app.launcher import offers
 from dspark.app.launcher.offers import RouterOffer
 from dspark.errors import UserError
-from dspark.random_models.tiny_gguf import write_gguf
 from dspark.targets.source import locate
 from tests.dspark.app.launcher.conftest import read
+from tests.support.tiny_gguf import write_gguf
 
 pytestmark = pytest.mark.system
 

@@ -14,13 +14,13 @@ from dspark.app.serving import placement
 from dspark.errors import UserError
 from dspark.models.engines.engine import AUTO_LAYERS
 from dspark.models.engines.llama_cpp.rpc import servers, wire
-from dspark.random_models.tiny_gguf import write_gguf
 from dspark.startup import memory, spread
 from dspark.startup.memory_use import GIB
 from dspark_proto.join.messages import MEMORY
 from dspark_proto.join.task import Task, TaskFile, TaskFilePiece
 from tests.dspark.app.pairing.conftest import echo, run_pairings
 from tests.support.processes import wait_until
+from tests.support.tiny_gguf import write_gguf
 
 
 @pytest.mark.system

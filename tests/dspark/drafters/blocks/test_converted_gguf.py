@@ -16,8 +16,9 @@ from dspark.drafters.blocks.stored_drafter import StoredDrafter
 from dspark.drafters.on_llama_cpp import graph
 from dspark.models.files.gguf_source import GgufFile
 from dspark.models.files.stored_tensor import as_floats
-from dspark.random_models.tiny_pair import write_drafter, write_packable_target
+from dspark.random_models.tiny_pair import write_drafter
 from tests.dspark.drafters.blocks.outside_drafters import SECOND, DFlash, Gemma4, rewrite
+from tests.support.tiny_variants import write_packable_target
 
 SOURCES = os.environ.get("DSPARK_TEST_LLAMA_CPP")
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(not SOURCES, reason="llama.cpp is not named")]

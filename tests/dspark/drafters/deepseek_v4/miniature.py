@@ -19,9 +19,9 @@ from dataclasses import replace
 import numpy as np
 
 from dspark.drafters.deepseek_v4 import config, tensors
-from dspark.random_models.tiny_gguf import VOCAB
 from tests.dspark.drafters.deepseek_v4.checkpoints import KNOWN, as_published, as_v41, by_stage, raw, write_shards
 from tests.support import indexer_models
+from tests.support.tiny_gguf import VOCAB
 
 V4 = "deepseek4"
 V41 = "deepseek41"

@@ -17,7 +17,6 @@ import pytest
 from dspark.app.serving.local_worker import free_port
 from dspark.models.engines.llama_cpp import library
 from dspark.models.engines.llama_cpp.passes import LlamaPasses
-from dspark.random_models.tiny_gguf import VOCAB
 from tests.dspark.drafters.on_llama_cpp import tiny
 from tests.dspark.drafters.on_llama_cpp.served import (
     TOKENS,
@@ -31,6 +30,7 @@ from tests.dspark.drafters.on_llama_cpp.served import (
 from tests.support.indexer_models import VOCABULARY, write_indexer_model
 from tests.support.processes import wait_until
 from tests.support.state_models import count_rows
+from tests.support.tiny_gguf import VOCAB
 
 SERVER, LAYERS = os.environ.get("DSPARK_TEST_LLAMA_SERVER"), int(os.environ.get("DSPARK_TEST_GPU_LAYERS", "0"))
 pytestmark = [

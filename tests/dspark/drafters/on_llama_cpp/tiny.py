@@ -9,7 +9,7 @@ from gguf import TokenType
 
 from dspark.models.files.gguf_container import GgufContainer
 from dspark.random_models.gguf_writer import byte_vocabulary, new_gguf
-from dspark.random_models.tiny_gguf import CONTROL, MERGES, TEMPLATE
+from dspark.random_models.tiny_vocabulary import CONTROL, MERGES, TEMPLATE
 
 HIDDEN, HEAD, WIDTH, LAYERS, WINDOW, BLOCK, TAPS = 64, 32, 96, 4, 16, 4, [1, 2, 3]
 _MERGED = [merge.replace(" ", "") for merge in MERGES]

@@ -28,10 +28,10 @@ from dspark.models.shapes import target_shapes
 from dspark.native.step_library import usable_instructions
 from dspark.process.installation.packages import torch_version
 from dspark.random_models import tiny_hybrid
-from dspark.random_models.tiny_gguf import write_gguf
 from dspark.random_models.tiny_pair import hf_config
 from dspark.targets.source import open_target
 from tests.dspark.models import tiny_qwen4
+from tests.support.tiny_gguf import write_gguf
 
 pytestmark = pytest.mark.skipif(not usable_instructions(), reason="no compiled pass")
 

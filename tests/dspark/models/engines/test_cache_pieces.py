@@ -14,9 +14,9 @@ from dspark.models.engines.engine import ModelEngineOptions
 from dspark.models.engines.packed.cache import PackedCache
 from dspark.models.saved import TRANSFER_BLOCK
 from dspark.models.segments import Segment
-from dspark.random_models.tiny_gguf import write_gguf
 from dspark.random_models.tiny_pair import write_target, write_target_with_mtp_head
 from dspark.targets.source import open_target
+from tests.support.tiny_gguf import write_gguf
 
 TEXT = random.Random(1).choices(range(5, 200), k=600)
 PACKED, TORCH = ModelEngineOptions("packed", threads=1), ModelEngineOptions("torch", dtype="fp32")

@@ -12,9 +12,9 @@ from dspark.models.engines.engine import ModelEngineOptions
 from dspark.models.engines.packed.target import PackedTarget
 from dspark.models.segments import Segment
 from dspark.native import step_library
-from dspark.random_models import tiny_gguf
 from dspark.targets.source import open_target
 from tests.dspark.models.random_sources import source_of
+from tests.support import tiny_gguf
 
 LENGTH = 1800
 SOME = DecoderConfig(64, 32, 3, 2, 1, 32, 32, 1e-5, 2048, True, windows=(41, 0, 3), sinks=True)

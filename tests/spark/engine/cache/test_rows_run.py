@@ -10,13 +10,14 @@ from dspark.models.engines.engine import ModelEngineOptions
 from dspark.models.engines.llama_cpp.library import LlamaContext
 from dspark.models.engines.on_torch.decoder import TargetModel
 from dspark.models.engines.packed.network import PackedNetwork
-from dspark.random_models import tiny_gguf, tiny_hybrid
+from dspark.random_models import tiny_hybrid
 from dspark.startup.speculative import PromptLookupSettings
 from dspark.targets.source import open_target
 from dspark_spark.engine.cache.prefix_files import PrefixFiles
 from dspark_spark.engine.engine import Engine
 from dspark_spark.engine.runner import EngineRunner
 from dspark_spark.monitoring.metrics import ServerMetrics
+from tests.support import tiny_gguf
 from tests.support.llama_cpp_models import write_qwen
 from tests.support.rig import Rig, plain_settings
 from tests.support.state_models import Tokens, count_rows, spoiled

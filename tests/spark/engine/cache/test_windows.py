@@ -11,7 +11,6 @@ from dspark.models.config import DecoderConfig
 from dspark.models.engines import register
 from dspark.models.engines.engine import ModelEngineOptions
 from dspark.models.engines.packed.target import PackedTarget
-from dspark.random_models import tiny_gguf
 from dspark.startup.speculative import PromptLookupSettings
 from dspark.targets.source import open_target
 from dspark_spark.engine.cache.prefix_files import PrefixFiles
@@ -21,6 +20,7 @@ from dspark_spark.monitoring.metrics import ServerMetrics
 from dspark_spark.ranks import group_target
 from tests.dspark.models.random_sources import source_of
 from tests.dspark.parallel.threads import leading, needs_native, own_library
+from tests.support import tiny_gguf
 from tests.support.rig import Rig, plain_settings
 from tests.support.state_models import Tokens, spoiled
 

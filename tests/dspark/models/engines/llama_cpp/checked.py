@@ -7,8 +7,8 @@ import numpy as np
 from dspark.models.engines import register
 from dspark.models.engines.engine import ModelEngineOptions
 from dspark.models.segments import Segment
-from dspark.random_models.tiny_gguf import VOCAB
 from dspark.targets.source import open_target
+from tests.support.tiny_gguf import VOCAB
 
 EXACT = ModelEngineOptions(threads=1, n_gpu_layers=0, cache_type_k="f32", cache_type_v="f32", flash_attn="off")
 ROUNDING = 0.03

@@ -21,9 +21,9 @@ from dspark.models.engines.llama_cpp.setup import LlamaLoadSettings
 from dspark.models.files.gguf_source import embedded_gguf
 from dspark.models.segments import Segment
 from dspark.process.memory import huge_pages
-from dspark.random_models.tiny_gguf import HIDDEN, VOCAB, write_gguf
 from dspark.targets.outline import open_outline
 from dspark.targets.source import open_target
+from tests.support.tiny_gguf import HIDDEN, VOCAB, write_gguf
 
 ON_CPU = ModelEngineOptions(threads=1, n_gpu_layers=0)
 

@@ -13,12 +13,12 @@ from dspark.models.engines.engine import ModelEngineOptions
 from dspark.models.engines.llama_cpp import library, target
 from dspark.models.engines.llama_cpp.library.binding import load_api
 from dspark.models.segments import FINAL_NORM, Segment
-from dspark.random_models.tiny_gguf import ARCHITECTURES, HIDDEN, KV_HEADS, LAYERS, VOCAB, WINDOW, write_gguf
 from dspark.targets.source import open_target
 from dspark_spark.engine.pacing.pass_times import make_forward_timer
 from tests.dspark.models.engines.llama_cpp.checked import EXACT, Checked, floats, load, make_random_calls, tokens
 from tests.support.llama_cpp_models import write_qwen
 from tests.support.state_models import count_rows
+from tests.support.tiny_gguf import ARCHITECTURES, HIDDEN, KV_HEADS, LAYERS, VOCAB, WINDOW, write_gguf
 
 pytestmark = [pytest.mark.system, pytest.mark.usefixtures("with_llama_cpp")]
 

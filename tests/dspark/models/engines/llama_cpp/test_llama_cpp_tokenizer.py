@@ -13,9 +13,10 @@ from dspark.models.engines.register import read_tokenizer
 from dspark.models.files.gguf_source import embedded_gguf
 from dspark.models.text.gguf_vocabulary import GgufTokenizer
 from dspark.random_models.gguf_writer import new_gguf
-from dspark.random_models.tiny_gguf import CONTROL, TEMPLATE, USER_DEFINED, write_gguf
+from dspark.random_models.tiny_vocabulary import CONTROL, TEMPLATE, USER_DEFINED
 from dspark.targets.identity import tokenizer_hash
 from dspark.targets.source import open_target
+from tests.support.tiny_gguf import write_gguf
 
 pytestmark = [pytest.mark.system, pytest.mark.usefixtures("with_llama_cpp")]
 PARTS = [*CONTROL, *USER_DEFINED, "the", " ", "  ", "\n", "think", "<", "é", "你好", "12345", "a"]

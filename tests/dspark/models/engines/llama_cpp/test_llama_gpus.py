@@ -21,7 +21,6 @@ from dspark.models.engines import register
 from dspark.models.engines.device import EngineDevice
 from dspark.models.engines.engine import AUTO_LAYERS, ModelEngineOptions
 from dspark.models.engines.llama_cpp import library, llama_install, offload
-from dspark.random_models.tiny_gguf import HEADS, LAYERS, write_gguf
 from dspark.startup import memory
 from dspark.startup.memory_use import MARGIN_BYTES, CacheShape, MemoryAmount, gpu_usage, usable_vram_bytes
 from dspark.startup.plan import MIN_CONTEXT_TOKENS, make_plan
@@ -30,6 +29,7 @@ from dspark.targets.source import open_target
 from dspark_spark.engine.pacing.pass_times import MAX_PROFILED_TOKENS
 from dspark_workers import server
 from tests.dspark.bench import planted_device_faults
+from tests.support.tiny_gguf import HEADS, LAYERS, write_gguf
 
 pytestmark = [pytest.mark.system, pytest.mark.usefixtures("with_llama_cpp")]
 GIB = 1 << 30
@@ -66,7 +66,7 @@ def context_of(engine, host, slots, **changes):
 @pytest.fixture(scope="module")
 def tiny(tmp_path_factory):
     """Its window is its whole context, so all of its cache is positions."""
-    with patch("dspark.random_models.tiny_gguf.WINDOW", 4096):
+    with patch("tests.support.tiny_gguf.WINDOW", 4096):
         return write_gguf(tmp_path_factory.mktemp("gpus") / "tiny.gguf")
 
 

@@ -17,13 +17,13 @@ from dspark.models.engines.engine import ModelEngineOptions
 from dspark.models.engines.llama_cpp import engine, indexer_slots
 from dspark.models.saved import TRANSFER_BLOCK
 from dspark.models.segments import ImageSpan, Segment
-from dspark.random_models.tiny_gguf import write_gguf
 from dspark.targets.source import open_target
 from tests.dspark.models import gguf_files, hybrid_files
 from tests.dspark.models.engines.llama_cpp.checked import load
 from tests.dspark.models.family_cases import CASES
 from tests.dspark.models.image_cases import NAMES, STAND_IN, expected_logits, image_model, image_prompt
 from tests.support.indexer_models import write_indexer_model
+from tests.support.tiny_gguf import write_gguf
 
 pytestmark = [pytest.mark.system, pytest.mark.usefixtures("with_llama_cpp")]
 VOCABULARY = gguf_files.vocabulary_with([f"<|{number}|>" for number in range(31)], "qwen35", None, 256)

@@ -24,9 +24,10 @@ from tests.dspark.drafters.deepseek_v4 import checkpoints
 from tests.dspark.models.engines.on_torch import coded_cases as cases
 from tests.lab.fake_cuda import FakeCuda
 from tests.lab.fake_triton import patch_bf16_dot
+from tests.support import full_size_v4
 
 CARDS = 86, 89, 90, 121
-FLASHES = [v4_config.from_json(fields, 3) for fields in (random_v4.FLASH, random_v4.FLASH_V41)]
+FLASHES = [v4_config.from_json(fields, 3) for fields in (random_v4.FLASH, full_size_v4.FLASH_V41)]
 
 
 def interpret():

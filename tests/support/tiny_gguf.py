@@ -9,10 +9,9 @@ from typing import Any
 
 import gguf
 import numpy as np
-from gguf import TokenType
 
-from dspark.models.text.gguf_vocabulary import GgufTokenizer
-from dspark.random_models.gguf_writer import byte_vocabulary, new_gguf
+from dspark.random_models.gguf_writer import new_gguf
+from dspark.random_models.tiny_vocabulary import CONTROL, MERGES, USER_DEFINED, make_vocabulary
 
 HIDDEN = 64
 HEADS = 2
@@ -25,13 +24,6 @@ ARCHITECTURES = ("gemma2", "lfm2", "mamba")
 
 Only the hybrid gives the hidden states that drafters read.
 """
-CONTROL = ("<|im_start|>", "<|im_end|>")
-USER_DEFINED = ("<think>", "</think>")
-MERGES = ("t h", "th e", "Ġ the", "i n", "in k")
-TEMPLATE = (
-    "{% for m in messages %}<|im_start|>{{ m.role }}\n{{ m.content }}<|im_end|>\n{% endfor %}"
-    "{% if add_generation_prompt %}<|im_start|>assistant\n{% endif %}"
-)
 VOCAB = 256 + len(MERGES) + len(CONTROL) + len(USER_DEFINED)
 BATCH_INVARIANT_OPTIONS = ("--cache-type-k", "f32", "--cache-type-v", "f32", "--flash-attn", "off")
 """The llama.cpp options with which batching moves logits by about 1e-6, too little to change a tiny model's text."""
@@ -76,18 +68,6 @@ def write_gguf(
         for name, values in tensors.items():
             writer.add_tensor(name, values)
     return str(writer.format_shard_names(path)[0])
-
-
-def make_vocabulary(pre: str) -> GgufTokenizer:
-    """Return the `VOCAB` tokens and the chat template, with the pre-tokenizer of this name."""
-    merged = [merge.replace(" ", "") for merge in MERGES]
-    first_control_id = 256 + len(MERGES)
-    extra_tokens = {
-        TokenType.NORMAL: merged,
-        TokenType.CONTROL: list(CONTROL),
-        TokenType.USER_DEFINED: list(USER_DEFINED),
-    }
-    return byte_vocabulary(extra_tokens, MERGES, pre, first_control_id, first_control_id + 1, TEMPLATE)
 
 
 _HEAD_DIM = HIDDEN // HEADS

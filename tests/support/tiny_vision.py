@@ -13,7 +13,7 @@ from gguf import TokenType
 
 from dspark.models.families import from_hf
 from dspark.random_models.gguf_writer import byte_vocabulary, new_gguf
-from dspark.random_models.tiny_gguf import Shapes, write_gguf
+from tests.support.tiny_gguf import Shapes, write_gguf
 
 HIDDEN = 32
 PATCH = 4
@@ -37,8 +37,9 @@ def write_idefics_target(path: Path) -> str:
 def write_packable_idefics_target(path: Path) -> Path:
     """Write a tiny Llama for dspark's CPU engine, as a GGUF with Idefics3's tokens. This imports torch."""
     from dspark.random_models import tiny_pair
+    from tests.support import tiny_variants
 
-    config = from_hf(tiny_pair.hf_config(**tiny_pair.PACKABLE_SIZES))
+    config = from_hf(tiny_pair.hf_config(**tiny_variants.PACKABLE_SIZES))
     line_breaks, *markers = _IDEFICS_MARKERS
     controls = [*tiny_pair.SPECIALS, *markers]
     controls += [f"<|extra{number}|>" for number in range(config.vocab_size - 256 - len(controls) - 1)]
@@ -61,7 +62,7 @@ def write_packable_idefics_target(path: Path) -> Path:
     }
     names = gguf.get_tensor_name_map(gguf.MODEL_ARCH.LLAMA, config.layers)
     with new_gguf(path, "llama", sizes, vocabulary) as writer:
-        for name, weight in tiny_pair.target_weights(config, scale=tiny_pair.PACKABLE_SCALE).items():
+        for name, weight in tiny_pair.target_weights(config, scale=tiny_variants.PACKABLE_SCALE).items():
             writer.add_tensor(str(names.get_name(name, [".weight"])), weight.numpy())
     return path
 
