@@ -93,11 +93,6 @@ class BenchCase:
         """Whether each repetition sends a single prompt of a set."""
         return self.streams == 1 and not self.prefill and not self.source_tokens
 
-    @property
-    def allows_drafts(self) -> bool:
-        """Whether the other engines that `dspark bench peers` compares may use speculative decoding in this case."""
-        return not (self.alone or self.prefill)
-
 
 def named_case(name: str) -> BenchCase:
     """Return the case with this name, in one of the forms that the error lists. Raises UserError."""

@@ -11,7 +11,7 @@ from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 
-from dspark.bench import answer_prompts
+from dspark.bench.chat_prompts import sample_questions
 from dspark.bench.peer_servers import ComparedCapacity, DsparkServer
 from dspark.bench.runner import BenchRunner
 from dspark.bench.streamed_completions import call
@@ -48,7 +48,7 @@ def run(
     target: str, *, prompts: int, max_tokens: int, slots: int, repetitions: int, log: Callable[[str], None]
 ) -> OfflineThroughput:
     """Start both engines, and measure them. Raises UserError."""
-    batch = [[{"role": "user", "content": question}] for question in answer_prompts.prompts("chat", prompts)]
+    batch = [[{"role": "user", "content": question}] for question in sample_questions(prompts)]
     capacity = ComparedCapacity(slots, _PROMPT_CONTEXT_TOKENS + max_tokens)
     server = DsparkServer("the HTTP server", target, "{}", capacity)
     with BenchRunner(log) as runner:

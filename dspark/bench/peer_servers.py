@@ -15,9 +15,15 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Protocol
 
 from dspark.app.pairing.network.store import FOLDER_VARIABLE as PAIRINGS
-from dspark.bench.endpoint_view import EndpointView
-from dspark.bench.processes import RestartableProcess, cpu_seconds, peak_rss_kib, process_tree, rss_kib
-from dspark.bench.streamed_completions import Body, RequestFailed, TimedCompletion, ask, ask_together, call
+from dspark.bench.processes import RestartableProcess, cpu_seconds, process_tree
+from dspark.bench.streamed_completions import (
+    Body,
+    TimedCompletion,
+    ask,
+    ask_together,
+    call,
+    read_metrics,
+)
 from dspark.errors import UserError
 from dspark.training.held_out import chat
 
@@ -131,14 +137,6 @@ class ChildServer(RunningBenchServer):
         problem = f"failed: {failure}" if status is None else f"ended with {status} while it answered"
         return UserError(self.child.with_last_lines(problem))
 
-    def resident_mib(self) -> list[float]:
-        """Return the resident memory of the process that listens, and then of each descendant."""
-        return [round(rss_kib(pid) / 1024, 1) for pid in process_tree(self.child.pid)]
-
-    def peak_mib(self) -> float:
-        """Return the sum of its processes' peak resident memory."""
-        return round(sum(map(peak_rss_kib, process_tree(self.child.pid))) / 1024, 1)
-
     def cpu_seconds(self) -> float:
         """Return the CPU time used so far, including the descendants and the holder of remote layers."""
         own_cpu_s = sum(cpu_seconds(pid) for pid in process_tree(self.child.pid))
@@ -182,7 +180,7 @@ class DsparkServer(ChildServer):
                 return
 
     def counters(self) -> dict[str, float]:
-        return read_counters(self.url) | super().counters()
+        return read_metrics(self.url).series | super().counters()
 
     def facts(self) -> dict[str, Any]:
         """Return the server's version, model and engine facts, including the dtype that it really computes in."""
@@ -216,11 +214,3 @@ def download_models(target: str, speculative: str) -> ModelPair:
     described_target = model_setup.describe(ModelOptions(target=target))
     pair = steps.choose(described_target, parse(speculative), lambda line: None, local_workers=1)
     return steps.download(pair, lambda line: None)
-
-
-def read_counters(url: str) -> dict[str, float]:
-    """Return the series of the server's `/metrics`. Raises RequestFailed."""
-    try:
-        return EndpointView(url).metrics().series
-    except OSError as error:
-        raise RequestFailed(f"{url}/metrics: {error}") from None

@@ -98,8 +98,6 @@ class BenchRecord:
         repetitions: the measurements, by case and arm.
         idle: the CPU use of each server while another server worked.
         others: the CPU use of unrelated programs.
-        memory: the resident MiB of each process of a server, the listening process first.
-        peaks: the sum of the peak MiB of a server's processes.
         compared: the number of each arm's greedy answers that were compared with their case's first arm.
         differences: the greedy answers that differ from their case's first arm.
     """
@@ -107,8 +105,6 @@ class BenchRecord:
     repetitions: dict[str, dict[str, list[Repetition]]] = field(default_factory=dict)
     idle: dict[str, CpuTimeUsage] = field(default_factory=dict)
     others: CpuTimeUsage = field(default_factory=CpuTimeUsage)
-    memory: dict[str, list[float]] = field(default_factory=dict)
-    peaks: dict[str, float] = field(default_factory=dict)
     compared: Counter[str] = field(default_factory=Counter)
     differences: list[dict[str, Any]] = field(default_factory=list)
 

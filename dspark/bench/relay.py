@@ -1,21 +1,18 @@
-"""A TCP relay on loopback that delays bytes or cuts connections, to simulate a slow or failing network.
+"""A TCP relay on loopback that delays bytes, to simulate a slow network.
 
 It passes bytes unchanged and in order, so it serves any transport over TCP, encrypted or not. One `select` waits for
 the next arrival or departure, because an asyncio loop rounds a delay of 0.1 ms up to 1 ms.
 
 `DelayedLink` runs a relay in a process, which reads a new delay from each line of its standard input and ends when
-that closes. `RelayThread` runs a relay in a thread. `dspark_proto.capture` has a proxy that corrupts messages.
+that closes. `dspark_proto.capture` has a proxy that corrupts messages.
 The *near* end is the side that connects to the relay, and the *far* end is the relay's target.
 """
 
-import contextlib
 import os
 import select
 import socket
-import struct
 import subprocess
 import sys
-import threading
 import time
 from collections import deque
 from dataclasses import dataclass, field
@@ -25,9 +22,6 @@ MAX_QUEUED_CHUNKS = 4096
 """Backpressure: a direction with this many queued chunks is not read until some have been delivered."""
 READY_PREFIX = "delay ready "
 START_TIMEOUT_S = 30.0
-CUT_KINDS = ("reset", "half_close")
-_NO_LINGER = struct.pack("ii", 1, 0)
-"""SO_LINGER on, zero seconds: closing sends RST."""
 
 
 @dataclass(slots=True, eq=False)
@@ -50,7 +44,7 @@ class BenchLinkRelay:
         """Add half of `delay_ms` to each direction, and limit each to `rate_mbit` Mbit/s unless that is 0."""
         self._seconds_per_byte = 8e-6 / rate_mbit if rate_mbit else 0.0
         self.target = target
-        self.accepted = self.round_trips = 0
+        self.round_trips = 0
         """A round trip is counted when the far end sends after the near end has."""
         self._near_end_spoke_last = False
         self.delay_ms = delay_ms
@@ -95,25 +89,8 @@ class BenchLinkRelay:
         self._close_ended_connections()
         return [readable for readable in ready if readable in others]
 
-    def cut(self, how: str) -> int:
-        """Send RST ("reset") or FIN ("half_close") to the near end of every connection, and return their number."""
-        connections = list(zip(self._directions[::2], self._directions[1::2], strict=True))
-        for upstream, downstream in connections:
-            with contextlib.suppress(OSError):
-                if how == "reset":
-                    upstream.source.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _NO_LINGER)
-                else:
-                    upstream.source.shutdown(socket.SHUT_WR)
-            cut_directions = (upstream, downstream) if how == "reset" else (downstream,)
-            for direction in cut_directions:
-                direction.is_open = False
-                direction.chunks.clear()
-        self._close_ended_connections()
-        return len(connections)
-
     def _accept(self) -> None:
         near, _ = self._listener.accept()
-        self.accepted += 1
         try:
             far = socket.create_connection(self.target)
         except OSError:
@@ -121,7 +98,7 @@ class BenchLinkRelay:
             return
         for end in (near, far):
             end.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            end.setblocking(False)  # a peer that does not read must not hold up the others, or a cut
+            end.setblocking(False)  # a peer that does not read must not hold up the others
         self._directions += [_Direction(near, far), _Direction(far, near)]
 
     def _read(self, direction: _Direction) -> None:
@@ -176,40 +153,6 @@ class BenchLinkRelay:
         self._listener.close()
         for direction in self._directions:
             direction.source.close()
-
-
-class RelayThread:
-    """A relay to a loopback port, in a thread of its own. `relay.target` may be set anew at any time."""
-
-    def __init__(self, target_port: int) -> None:
-        self.relay = BenchLinkRelay(("127.0.0.1", target_port))
-        self.port = self.relay.port
-        self.cut_connections = dict.fromkeys(CUT_KINDS, 0)
-        self._command_sender, self._command_receiver = socket.socketpair()
-        self._thread = threading.Thread(target=self._run, name="relay", daemon=True)
-        self._thread.start()
-
-    def cut(self, how: str) -> int:
-        """Call `BenchLinkRelay.cut` in the relay's thread. Raises KeyError for a `how` that is not in `CUT_KINDS`."""
-        earlier_count = self.cut_connections[how]
-        self._command_sender.sendall(bytes([CUT_KINDS.index(how)]))
-        self._command_sender.recv(1)
-        return self.cut_connections[how] - earlier_count
-
-    def close(self) -> None:
-        self._command_sender.close()
-        self._thread.join(5)
-
-    def _run(self) -> None:
-        with self._command_receiver, contextlib.closing(self.relay):
-            while True:
-                if not self.relay.turn(self._command_receiver.fileno()):
-                    continue
-                if not (command := self._command_receiver.recv(1)):
-                    return
-                how = CUT_KINDS[command[0]]
-                self.cut_connections[how] += self.relay.cut(how)
-                self._command_receiver.sendall(command)
 
 
 class DelayedLink:

@@ -9,9 +9,10 @@ from contextlib import ExitStack
 from dataclasses import dataclass
 
 from dspark.app.serving.local_worker import READY_PREFIX, ReservedPort
-from dspark.bench.peer_servers import ChildServer, ComparedCapacity, DsparkServer, dspark_child, read_counters
+from dspark.bench.peer_servers import ChildServer, ComparedCapacity, DsparkServer, dspark_child
 from dspark.bench.processes import bound_to
 from dspark.bench.relay import DelayedLink
+from dspark.bench.streamed_completions import read_metrics
 from dspark.errors import UserError
 from dspark.process.hardware import topology
 
@@ -101,7 +102,7 @@ class RemotePair(PinnedServer):
         self._link.delay(round_trip_ms)
 
     def counters(self) -> dict[str, float]:
-        return super().counters() | read_counters(f"http://127.0.0.1:{self._metrics_port.number}")
+        return super().counters() | read_metrics(f"http://127.0.0.1:{self._metrics_port.number}").series
 
     def cpu_seconds(self) -> float:
         return super().cpu_seconds() + self._worker.cpu_seconds()

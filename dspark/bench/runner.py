@@ -74,16 +74,10 @@ class BenchRunner(ExitStack):
                 self._servers.append(server)
 
     def stop(self, server: ChildServer) -> None:
-        """Stop a server, and record its memory as the maximum over all its starts."""
-        if server not in self._servers:  # it was never started, or failed to start
-            server.stop()
-            return
-        record = self.record
-        name = server.name
-        record.memory[name] = max(server.resident_mib(), record.memory.get(name, []), key=sum)
-        record.peaks[name] = max(server.peak_mib(), record.peaks.get(name, 0.0))
+        """Stop a server. It is warmed up again after its next start."""
         self._finished_warm_ups = {key for key in self._finished_warm_ups if key[0] is not server}
-        self._servers.remove(server)
+        if server in self._servers:  # or else it was never started, or failed to start
+            self._servers.remove(server)
         server.stop()
 
     def measure(
@@ -100,30 +94,6 @@ class BenchRunner(ExitStack):
         self._compare_greedy_texts(case, repetitions)
         return repetitions_by_arm
 
-    def measure_one_at_a_time(
-        self, plan: Mapping[BenchCase, Sequence[BenchArm]], prompts: BenchPrompts, repetitions: int, starts: int
-    ) -> None:
-        """Measure every case of `plan` with only one server running at a time.
-
-        Each server is started `starts` times, in an order that rotates, and does an equal share of the repetitions each
-        time.
-        """
-        for case, arms in plan.items():
-            self.record.repetitions[case.name] = {arm.name: [] for arm in _select_arms(case, arms, prompts)}
-        all_servers = dict.fromkeys(arm.server for arms in plan.values() for arm in arms)
-        servers = [server for server in all_servers if isinstance(server, ChildServer)]
-        for start in range(starts):
-            first_server_index = start % len(servers)
-            repetition_numbers = range(start * repetitions // starts, (start + 1) * repetitions // starts)
-            for server in (*servers[first_server_index:], *servers[:first_server_index]):
-                self.start(server)
-                for case, arms in plan.items():
-                    if server_arms := [arm for arm in arms if arm.server is server]:
-                        self._measure_interleaved(case, server_arms, prompts, repetition_numbers)
-                self.stop(server)
-        for case in plan:
-            self._compare_greedy_texts(case, repetitions)
-
     def _measure_interleaved(
         self,
         case: BenchCase,
@@ -132,7 +102,7 @@ class BenchRunner(ExitStack):
         repetitions: range,
         logged_rate: RateOf = _overall_rate,
     ) -> None:
-        arms = _select_arms(case, arms, prompts)
+        arms = select_arms(case, arms, prompts)
         self._warm_up(case, arms, prompts)
         repetitions_by_arm = {arm.name: self.record.repetitions[case.name].setdefault(arm.name, []) for arm in arms}
         for repetition in repetitions:
@@ -213,7 +183,7 @@ def order_arms[Arm](arms: Sequence[Arm], repetition: int) -> list[Arm]:
     return [shuffled[(row + column) % len(arms)] for column in columns]
 
 
-def _select_arms(case: BenchCase, arms: Sequence[BenchArm], prompts: BenchPrompts) -> list[BenchArm]:
+def select_arms(case: BenchCase, arms: Sequence[BenchArm], prompts: BenchPrompts) -> list[BenchArm]:
     return [arm for arm in arms if not arm.predicts or prompts.have_predictions(case)]
 
 

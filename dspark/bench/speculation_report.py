@@ -40,7 +40,7 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from dspark.bench.endpoint_view import MetricsReading
+from dspark.bench.metrics_reading import MetricsReading
 from dspark.bench.record import BenchRecord, Repetition, format_optional, median, pooled, pooled_ratio, ratios, remarks
 from dspark.bench.report import three_quartiles
 

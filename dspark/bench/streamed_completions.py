@@ -15,6 +15,7 @@ from itertools import pairwise
 from typing import Any
 from urllib.parse import urlsplit
 
+from dspark.bench.metrics_reading import MetricsReading
 from dspark.errors import UserError
 from dspark.process import http_client
 
@@ -55,6 +56,12 @@ def call(url: str, path: str, body: Body | None = None, timeout_s: float = 10.0)
         return json.loads(response.read())
 
 
+def read_metrics(url: str, timeout_s: float = 10.0) -> MetricsReading:
+    """Return a reading of a server's `/metrics`. Raises RequestFailed."""
+    with _response(url, "/metrics", None, timeout_s) as response:
+        return MetricsReading.parse(response.read().decode())
+
+
 def ask_together(
     ask_one: Callable[[Body], TimedCompletion], bodies: Sequence[Body], streams: int
 ) -> tuple[float, list[TimedCompletion], list[str]]:
@@ -88,19 +95,13 @@ def ask(url: str, body: Body) -> TimedCompletion:
     """Stream and time a completion, or a chat if `body` has messages. Raises RequestFailed."""
     pieces: list[tuple[float, bytes]] = []
     began_s = time.perf_counter()
-    with _stream(url, body) as response:
+    with open_stream(url, body) as response:
         while piece := response.read1(65536):
             pieces.append((time.perf_counter(), piece))
     return _read(began_s, pieces)
 
 
-def abandon(url: str, body: Body) -> None:
-    """Disconnect after the first piece of the answer. Raises RequestFailed."""
-    with _stream(url, body) as response:
-        response.read1(65536)
-
-
-def _stream(url: str, body: Body) -> AbstractContextManager[http.client.HTTPResponse]:
+def open_stream(url: str, body: Body) -> AbstractContextManager[http.client.HTTPResponse]:
     path = "/v1/chat/completions" if "messages" in body else "/v1/completions"
     return _response(url, path, {**body, "stream": True, "stream_options": {"include_usage": True}}, SILENCE_S)
 

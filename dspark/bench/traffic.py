@@ -32,7 +32,7 @@ from typing import Any
 
 from dspark.app.options.common import DEFAULT_SPECULATIVE, DEFAULT_TARGET
 from dspark.bench.cases import TARGET_ONLY, WARM_UP_TOKENS
-from dspark.bench.endpoint_view import MetricsReading
+from dspark.bench.metrics_reading import MetricsReading
 from dspark.bench.peer_servers import NO_DRAFTS, ComparedCapacity, DsparkServer, download_models
 from dspark.bench.record import pooled, pooled_ratio
 from dspark.bench.runner import BenchArm, BenchRunner, order_arms

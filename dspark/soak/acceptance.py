@@ -8,7 +8,7 @@ import math
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from dspark.bench.endpoint_view import MetricsReading
+from dspark.bench.metrics_reading import MetricsReading
 
 PROPOSALS_MIN = 100
 MIN_DROP_STANDARD_ERRORS = 4.0

@@ -17,7 +17,7 @@ from http.client import HTTPException
 from pathlib import Path
 from typing import Any
 
-from dspark.bench.endpoint_view import MetricsReading
+from dspark.bench.metrics_reading import MetricsReading
 from dspark.errors import UserError
 from dspark.process import http_client
 from dspark.process.files.output_folders import refuse_to_overwrite

@@ -15,12 +15,12 @@ from pathlib import Path
 from typing import Any
 
 from dspark.app.serving import cores
-from dspark.bench import answer_prompts
 from dspark.bench.peer_servers import ComparedCapacity, DsparkServer, RunningBenchServer
 from dspark.bench.streamed_completions import Body, TimedCompletion
 from dspark.process.output import plots
 from dspark.process.output.tables import as_columns
 from dspark.training.held_out import chat
+from tests.benchmarks import answer_prompts
 
 WAVE = 10
 """Earlier prompts that are asked at once. Each wave is a point of the plot."""

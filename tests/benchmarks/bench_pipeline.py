@@ -48,7 +48,7 @@ from typing import NamedTuple
 import httpx
 
 from dspark.app.options.common import DEFAULT_TARGET
-from dspark.bench.processes import RestartableProcess, process_tree, rss_kib
+from dspark.bench.processes import RestartableProcess, process_tree
 from dspark.hub import hub
 from dspark.models.files.gguf_source import find_block
 from dspark.process.output.tables import as_columns
@@ -59,6 +59,7 @@ from tests.benchmarks import sleeping_stage
 from tests.e2e.household import Household
 from tests.lab.chaos.joined_cluster import pair_stores
 from tests.lab.two_hosts import Cable, TwoHosts
+from tests.support.process_status import rss_kib
 from tests.support.processes import wait_until
 
 LINK = Cable(1000, 1)

@@ -37,7 +37,7 @@ from typing import Any
 from dspark import __version__
 from dspark.app.serving.cores import cpu_name
 from dspark.bench.cases import BenchCase, BenchPrompts
-from dspark.bench.endpoint_view import MetricsReading
+from dspark.bench.metrics_reading import MetricsReading
 from dspark.bench.peer_servers import ChildServer, ComparedCapacity, DsparkServer, download_models
 from dspark.bench.processes import bound_to
 from dspark.bench.record import Repetition, format_optional, pooled, pooled_ratio
@@ -46,7 +46,7 @@ from dspark.bench.runner import BenchArm, BenchRunner
 from dspark.errors import UserError
 from dspark.process.output import plots, tables
 from dspark.training.held_out import PROMPTS
-from tests.benchmarks import compute_servers
+from tests.benchmarks import compute_servers, server_memory
 from tests.benchmarks.compute_servers import CABLE_BYTES, EXCHANGE_SECONDS, ComputePair, FirstSide, SecondSide, Testbed
 from tests.benchmarks.llama_servers import Peer
 from tests.lab.two_hosts import Cable, TwoHosts
@@ -191,7 +191,7 @@ def _summarize(
         del figures["step_rate"]["tok_s"]
         figures["request_ms"] = {"chat": _break_down(chats[row.name]), "prefill": _break_down(prefills[row.name])}
         figures["drafters"] = [worker["place"] for worker in server.facts().get("workers", ()) if worker["is_used"]]
-        figures["memory_mib"] = [round(sum(server.resident_mib()))]
+        figures["memory_mib"] = [round(sum(server_memory.resident_mib(server)))]
         if isinstance(server.far, SecondSide):
             figures["memory_mib"].append(round(server.far.resident_mib()))
     if server.far and prefills[row.name] and not row.cable.round_trip_ms:

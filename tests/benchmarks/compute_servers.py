@@ -34,7 +34,7 @@ from typing import Any
 from dspark.app.pairing.compute.status import FACTS_KEY
 from dspark.app.pairing.network.store import FOLDER_VARIABLE
 from dspark.bench.peer_servers import START_TIMEOUT_S, ComparedCapacity, DsparkServer, dspark_child
-from dspark.bench.processes import RestartableProcess, bound_to, cpu_seconds, process_tree, rss_kib
+from dspark.bench.processes import RestartableProcess, bound_to, cpu_seconds, process_tree
 from dspark.bench.remote_pair import RoleCpus
 from dspark.bench.streamed_completions import Body, TimedCompletion, ask
 from dspark.errors import UserError
@@ -43,6 +43,7 @@ from dspark_proto.join.messages import COMPUTE
 from tests.benchmarks.llama_servers import NEVER, LlamaServer, Peer
 from tests.lab.chaos.joined_cluster import pair_stores
 from tests.lab.two_hosts import TwoHosts
+from tests.support.process_status import rss_kib
 
 CABLE_BYTES = "cable_bytes"
 EXCHANGE_SECONDS = ("rank_0_exchange_seconds", "rank_1_exchange_seconds")

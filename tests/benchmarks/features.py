@@ -20,10 +20,11 @@ from dspark.bench.peer_servers import ComparedCapacity, DsparkServer
 from dspark.bench.record import Repetition, median, ratios
 from dspark.bench.report import three_quartiles
 from dspark.bench.runner import BenchArm, BenchRunner
-from dspark.bench.streamed_completions import abandon
+from dspark.bench.streamed_completions import Body, open_stream
 from dspark.process.output import tables
 from dspark.startup.capacity import VERIFIER_SLOTS
 from dspark.training.held_out import PROMPTS, SELF_WRITTEN
+from tests.benchmarks import server_memory
 
 _PROPERTIES = {
     "title": {"type": "string", "maxLength": 40},
@@ -110,7 +111,7 @@ def _resident_mib(server: DsparkServer, options: FeatureOptions) -> list[float]:
     with ThreadPoolExecutor(VERIFIER_SLOTS) as pool:
         for fifth in range(5):
             list(pool.map(partial(abandon, server.url), islice(bodies, (options.abandoned + fifth) // 5)))
-            resident.append(server.resident_mib()[0])
+            resident.append(server_memory.resident_mib(server)[0])
     return resident
 
 
@@ -125,3 +126,9 @@ def as_table(result: Mapping[str, Any]) -> str:
     parts.append(tables.as_columns([["tok_s, prompt by prompt", "1st quartile", "median", "3rd quartile"], *quartiles]))
     parts.append(f"TTFT, cached / fresh: {cache['first_s_ratio']:.3f}")
     return "\n\n".join([*parts, f"resident MiB along {gone['requests']} abandoned requests: {gone['resident_mib']}"])
+
+
+def abandon(url: str, body: Body) -> None:
+    """Disconnect after the first piece of the answer. Raises RequestFailed."""
+    with open_stream(url, body) as response:
+        response.read1(65536)

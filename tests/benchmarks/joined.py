@@ -39,13 +39,14 @@ from dspark.bench.processes import bound_to, cpu_seconds, process_tree
 from dspark.bench.record import Repetition, format_optional, remarks
 from dspark.bench.relay import DelayedLink
 from dspark.bench.remote_pair import PinnedServer, RoleCpus, split_cores
-from dspark.bench.runner import BenchArm, BenchRunner
+from dspark.bench.runner import BenchArm
 from dspark.bench.serial_time import pass_logs
 from dspark.bench.speculation import BenchOptions
 from dspark.errors import UserError
 from dspark.process.output import tables
 from tests.benchmarks import round_timeline
 from tests.benchmarks.round_timeline import TracedStep
+from tests.benchmarks.server_memory import MemoryRunner
 from tests.lab.chaos.joined_cluster import pair_stores
 from tests.lab.two_hosts import Cable, NoNamespacesError, TwoHosts
 
@@ -147,7 +148,7 @@ def run(options: BenchOptions, cables: Sequence[Cable], log: Callable[[str], Non
     target_only = create_server(TARGET, NO_DRAFTS)
     if download_models(options.target, options.speculative).drafter is None:
         raise UserError("--joined: these drafts need no worker: name a drafter in --speculative-config")
-    with BenchRunner(log) as runner:
+    with MemoryRunner(log) as runner:
         hosts = _enter_first_machine(runner, log)
         for server in (alone, control, target_only) if hosts else ():
             server.child.environment["HF_HUB_OFFLINE"] = "1"

@@ -48,7 +48,7 @@ from dspark import __version__
 from dspark.app.serving import cores
 from dspark.bench.cases import WARM_UP_TOKENS, BenchCase, BenchPrompts, BenchRequest
 from dspark.bench.peer_servers import NO_DRAFTS, ChildServer, ComparedCapacity, DsparkServer
-from dspark.bench.processes import process_tree, status_kib
+from dspark.bench.processes import process_tree
 from dspark.bench.record import Repetition, format_optional, remarks
 from dspark.bench.report import three_quartiles
 from dspark.bench.runner import BenchArm, BenchRunner, RateOf
@@ -61,7 +61,9 @@ from dspark.models.files.gguf_source import GgufFile
 from dspark.native import step_library
 from dspark.process.output import tables
 from dspark.random_models.published_sizes import NGRAM_TABLE
+from tests.benchmarks import server_memory
 from tests.benchmarks.llama_servers import LlamaServer, Peer
+from tests.support.process_status import status_kib
 
 OWN = "dspark"
 MTP_DRAFTS = 2
@@ -260,7 +262,7 @@ def _measure_memory(server: ChildServer, file: GgufFile) -> dict[str, float]:
     private_bytes = 1024 * sum(status_kib(pid, "RssAnon") + status_kib(pid, "RssShmem") for pid in pids)
     return {
         "private_mib": round(private_bytes / _MIB, 1),
-        "resident_mib": round(sum(server.resident_mib()), 1),
+        "resident_mib": round(sum(server_memory.resident_mib(server)), 1),
         "private_over_file": round(private_bytes / file_bytes, 3),
         "private_over_file_without_head": round(private_bytes / (file_bytes - head_bytes), 3),
     }

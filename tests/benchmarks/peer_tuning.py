@@ -68,7 +68,7 @@ def speculation_candidates(peer: Peer, case: BenchCase) -> list[Candidate]:
     """Return the first stage's candidates: no drafts, and the variants of each of the peer's ways to speculate."""
     setting = peer.kind.usually_fastest
     candidates = [Candidate(setting)]
-    if case.allows_drafts and (case.streams == 1 or not peer.kind.one_slot):
+    if allows_drafts(case) and (case.streams == 1 or not peer.kind.one_slot):
         for mode in peer.modes or NGRAM_MODES:
             candidates += [Candidate(setting, variant) for variant in _variants(peer, mode, case)]
     return candidates
@@ -177,3 +177,8 @@ class PeerTuner:
         rates = {one: statistics.harmonic_mean([run.rate for run in measured[str(one)]]) for one in servers}
         heat.update({str(candidate): round(rate, 2) for candidate, rate in rates.items()})
         return max(rates, key=rates.__getitem__)
+
+
+def allows_drafts(case: BenchCase) -> bool:
+    """Return whether the other engines may use speculative decoding in this case."""
+    return not (case.alone or case.prefill)

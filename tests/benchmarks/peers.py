@@ -39,8 +39,7 @@ from dspark import __version__
 from dspark.app.serving import cores
 from dspark.bench.cases import JSON_SET, BenchCase, BenchPrompts, named_case
 from dspark.bench.peer_servers import NO_DRAFTS, ChildServer, ComparedCapacity, DsparkServer, RunningBenchServer
-from dspark.bench.record import BenchRecord
-from dspark.bench.runner import BenchArm, BenchRunner
+from dspark.bench.runner import BenchArm
 from dspark.errors import UserError
 from dspark.models.files.gguf_container import gguf_paths
 from dspark.models.files.gguf_source import embedded_gguf
@@ -51,6 +50,7 @@ from tests.benchmarks import peer_tuning
 from tests.benchmarks.far_side import FarSide, Spreading
 from tests.benchmarks.llama_servers import IK, LLAMA, LlamaServer, Peer
 from tests.benchmarks.peers_report import DEFAULTS, OWN, OWN_ALONE, OWN_LENT, OWN_PREDICTED, TUNED, result_of
+from tests.benchmarks.server_memory import MemoryRecord, MemoryRunner
 
 INSTRUCTION_SETS = (
     "avx2",
@@ -162,7 +162,7 @@ def run(options: PeersOptions, log: Callable[[str], None]) -> dict[str, object]:
     lent = _add_layer_offload(options, [*own.values(), *peers], plan)
     first = own[next(iter(plan)).alone]
     peers = [peer for peer in peers if _cases_of(peer, plan)]
-    with BenchRunner(log) as runner:
+    with MemoryRunner(log) as runner:
         runner.start(*([] if options.starts else peers), first)
         served = _ask_served_facts(first, options.cases)
         prompts = _make_prompts(first, served, options.prompts, options.max_tokens)
@@ -190,7 +190,7 @@ def _run_with_tuning(
     defaults = [LlamaServer(peer, model, threads, options.capacity, label=DEFAULTS) for peer, model in peer_models]
     peers = list(defaults)
     tuning: dict[str, dict[str, object]] = {}
-    with BenchRunner(log) as runner:
+    with MemoryRunner(log) as runner:
         for case in options.cases:
             server = own[case.alone]
             runner.start(server)
@@ -230,7 +230,7 @@ def _make_prompts(
 
 
 def _result(
-    options: PeersOptions, peers: Sequence[LlamaServer], served: Mapping[str, Any], record: BenchRecord
+    options: PeersOptions, peers: Sequence[LlamaServer], served: Mapping[str, Any], record: MemoryRecord
 ) -> dict[str, object]:
     files = {peer.name: peer.model for peer in peers}
     if not Path(options.target).is_dir():
@@ -259,7 +259,7 @@ def _add_layer_offload(
 
 
 def _arms(case: BenchCase, own: DsparkServer, peers: Sequence[LlamaServer]) -> list[BenchArm]:
-    drafts = case.allows_drafts
+    drafts = peer_tuning.allows_drafts(case)
     able = [peer for peer in peers if (drafts or not peer.drafts) and (case.streams == 1 or not peer.one_slot)]
     arms = [BenchArm(server.name, server) for server in (own, *able)]
     return [*arms, BenchArm(OWN_PREDICTED, own, predicts=True)] if drafts else arms

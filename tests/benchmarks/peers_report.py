@@ -39,8 +39,9 @@ from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
-from dspark.bench.record import BenchRecord, Repetition, format_optional, median, pooled, ratios, remarks
+from dspark.bench.record import Repetition, format_optional, median, pooled, ratios, remarks
 from dspark.bench.report import spread
+from tests.benchmarks.server_memory import MemoryRecord
 
 OWN = "dspark"
 OWN_ALONE = "dspark, target alone"
@@ -57,7 +58,7 @@ _NONSENSE_SHARE = 0.75
 _LINE = "{:>9}{:>8}{:>10}{:>8}{:>16}  {}".format
 
 
-def result_of(record: BenchRecord, file_mib: Mapping[str, float] | None = None) -> dict[str, object]:
+def result_of(record: MemoryRecord, file_mib: Mapping[str, float] | None = None) -> dict[str, object]:
     """Return the measured part of the result object.
 
     Our server is the first of each case. `file_mib` has the size of each server's model file.
@@ -87,7 +88,7 @@ def result_of(record: BenchRecord, file_mib: Mapping[str, float] | None = None) 
     }
 
 
-def _find_wrong_peers(record: BenchRecord) -> list[str]:
+def _find_wrong_peers(record: MemoryRecord) -> list[str]:
     """Return the peers' servers whose greedy answers are mostly not dspark's from the start.
 
     Their speed means nothing: other tokens choose other experts, and looping text suits n-gram drafts. If no peer

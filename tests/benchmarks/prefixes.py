@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from dspark.bench.cases import TARGET_ONLY, BenchRequest
-from dspark.bench.endpoint_view import MetricsReading
+from dspark.bench.metrics_reading import MetricsReading
 from dspark.bench.peer_servers import ComparedCapacity, DsparkServer
 from dspark.bench.runner import BenchRunner
 from dspark.bench.streamed_completions import TimedCompletion

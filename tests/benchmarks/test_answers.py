@@ -8,11 +8,10 @@ import pytest
 from typer.testing import CliRunner
 
 from dspark.app.cli import app
-from dspark.bench import answer_prompts
 from dspark.bench.peer_servers import RunningBenchServer
 from dspark.bench.streamed_completions import TimedCompletion
 from dspark.errors import UserError
-from tests.benchmarks import answers
+from tests.benchmarks import answer_prompts, answers
 
 pytestmark = pytest.mark.system
 

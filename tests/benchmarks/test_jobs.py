@@ -101,9 +101,10 @@ def test_a_longer_answer_does_not_make_a_peer_look_slower():
     assert JobResult(by_arm, "wordy", "", 0.0, is_trial=False).speedup("wordy") == (2.0, None)
 
 
-def test_an_answer_of_fixed_length_must_have_that_length():
+def test_an_answer_of_fixed_length_must_have_that_length(monkeypatch):
+    monkeypatch.setattr("tests.benchmarks.server_memory.peak_mib", lambda server: 0.0)
     answer = SimpleNamespace(prompt_tokens=20, completion_tokens=63)
-    server = SimpleNamespace(ask=lambda bodies, streams: (1.0, [answer], []), failed=UserError, peak_mib=float)
+    server = SimpleNamespace(ask=lambda bodies, streams: (1.0, [answer], []), failed=UserError)
     assert time_requests(server, [{"max_tokens": 64}]).counted_tokens == 63
     with pytest.raises(UserError, match="63 tokens instead of 64"):
         time_requests(server, [{"max_tokens": 64, "ignore_eos": True}])

@@ -13,8 +13,7 @@ import psutil
 import pytest
 
 from dspark.bench.peer_servers import ComparedCapacity
-from dspark.bench.processes import peak_rss_kib, process_state, rss_kib
-from dspark.bench.record import BenchRecord, CpuTimeUsage, Repetition
+from dspark.bench.record import CpuTimeUsage, Repetition
 from dspark.bench.runner import BenchRunner
 from dspark.bench.streamed_completions import _read
 from dspark.errors import UserError
@@ -24,7 +23,9 @@ from tests.benchmarks.far_side import Spreading
 from tests.benchmarks.llama_servers import IK, LLAMA, LlamaServer, Peer, peer_modes
 from tests.benchmarks.peers import CASES, PeersOptions, chosen_cases, peer_files
 from tests.benchmarks.peers_plot import Panel
+from tests.benchmarks.server_memory import MemoryRecord
 from tests.conftest import TinyPair
+from tests.support.process_status import peak_rss_kib, process_state, rss_kib
 from tests.support.stand_in_peer import stand_in
 
 pytestmark = pytest.mark.system
@@ -148,7 +149,7 @@ def test_ratios_are_taken_inside_a_turn_and_against_the_fastest_format() -> None
         "slow": [Repetition(20 / slow, 0.3) for slow in (1, 2, 4)],
         "fast": [Repetition(40 / slow, 0.2) for slow in (1, 2, 4)],
     }
-    record = BenchRecord(
+    record = MemoryRecord(
         {"1_t0": repetitions, "prefill_330": repetitions}, memory={"dspark": [300, 100], "slow": [200], "fast": [500]}
     )
     record.repetitions["prefill_1250"] = {**repetitions, "slow": [Repetition(120 / slow, 0.3) for slow in (1, 2, 4)]}
@@ -169,7 +170,7 @@ def test_our_prediction_is_no_peer_and_each_rate_has_its_own_fastest() -> None:
         "drafting": [Repetition(10, 2, 20)],
         "dspark with prediction": [Repetition(45, 1, 100)],
     }
-    result = peers_report.result_of(BenchRecord({"t0": repetitions}, memory={"dspark": [1], "alone": [1]}))
+    result = peers_report.result_of(MemoryRecord({"t0": repetitions}, memory={"dspark": [1], "alone": [1]}))
     assert (result["peer_t0"], result["ratio_t0"], result["decode_ratio_t0"]) == ("alone", 2, 3)
     assert result["arms"]["t0"]["dspark with prediction"]["decode_ratio"] == 5
 
@@ -184,7 +185,7 @@ def test_a_lender_is_no_peer_and_round_trips_count_for_each_pass() -> None:
         "peer": repetition(8, 10),
         peers_report.OWN_LENT: repetition(9),
     }
-    result = peers_report.result_of(BenchRecord({"case": repetitions}, memory={"dspark": [2], "peer": [1]}))
+    result = peers_report.result_of(MemoryRecord({"case": repetitions}, memory={"dspark": [2], "peer": [1]}))
     ours, theirs, lent = result["arms"]["case"].values()
     assert (result["ratio_case"], result["ratio_lender"]) == (1.25, 0.9)
     assert (ours["round_trips_a_pass"], ours["round_trips_a_token"], theirs["round_trips_a_token"]) == (1.2, 0.6, 1)
@@ -222,7 +223,7 @@ def test_the_table_names_what_disturbed() -> None:
     repetitions = {"dspark": [Repetition(2, 1)], "peer": [Repetition(1, 1)]}
     facts = {"target": "t", "cores": 2, "turns": 1, "max_tokens": 9, "peer_version": "b1", "peer_threads": 2}
     lists = {"instruction_sets": ["avx2"], "peer_models": ["m"]}
-    quiet = BenchRecord({"1_t0": repetitions}, memory={"dspark": [1], "peer": [1]})
+    quiet = MemoryRecord({"1_t0": repetitions}, memory={"dspark": [1], "peer": [1]})
     quiet.idle, quiet.others = {"peer": CpuTimeUsage(0.1, 10)}, CpuTimeUsage(0.2, 10)
     loud = replace(quiet, idle={"peer": CpuTimeUsage(5, 10)}, others=CpuTimeUsage(12, 10))
     tables = [peers_report.as_table({**facts, **lists, **peers_report.result_of(one)}) for one in (quiet, loud)]

@@ -27,11 +27,11 @@ from dspark.app.options.settings import HttpOptions, ModelOptions
 from dspark.app.serving import standalone
 from dspark.app.serving.endpoints import ready_lines
 from dspark.app.serving.local_worker import LocalWorker, stop_all
-from dspark.bench.processes import process_state
 from dspark.random_models.tiny_pair import write_drafter
 from dspark_spark.build import LoadedVerifier
 from dspark_spark.engine.runner import EngineRunner
 from tests.conftest import RunningEndpoint, TinyPair, run_endpoint, worker_arguments
+from tests.support.process_status import process_state
 from tests.support.processes import wait_until
 
 pytestmark = pytest.mark.system

@@ -35,7 +35,7 @@ def answers(
     as_json: Json = False,
 ) -> None:
     """Measure what --remember-answers gains on new prompts."""
-    from dspark.bench import answer_prompts
+    from tests.benchmarks import answer_prompts
     from tests.benchmarks import answers as benchmark
 
     if plot:

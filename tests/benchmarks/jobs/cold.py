@@ -14,12 +14,14 @@ from functools import partial
 from pathlib import Path
 
 from dspark.bench.peer_servers import START_TIMEOUT_S, ChildServer
-from dspark.bench.processes import peak_rss_kib, process_tree
+from dspark.bench.processes import process_tree
 from dspark.bench.streamed_completions import Body
 from dspark.errors import UserError
 from dspark.process.files import derived_cache
 from dspark.training.held_out import PROMPT_SETS, chat
+from tests.benchmarks import server_memory
 from tests.benchmarks.jobs.testbed import Arm, Job, Sample, Testbed, time_requests
+from tests.support.process_status import peak_rss_kib
 
 _MEMORY_POLL_S = 0.1
 _FIRST_TOKEN: Body = {**chat("Hi"), "max_tokens": 1, "temperature": 0}
@@ -123,7 +125,7 @@ def _time_server(server: ChildServer, bodies: Sequence[Body]) -> Sample:
     try:
         server.start()
         time_requests(server, bodies)
-        return Sample(time.perf_counter() - started_s, server.peak_mib())
+        return Sample(time.perf_counter() - started_s, server_memory.peak_mib(server))
     finally:
         server.stop()
 

@@ -13,7 +13,7 @@ from dspark.bench.peer_servers import ChildServer, dspark_child
 from dspark.bench.streamed_completions import SILENCE_S, Body, call
 from dspark.process.hardware.topology import default_threads
 from dspark.training.held_out import PROMPT_SETS, chat
-from tests.benchmarks import embedding_work
+from tests.benchmarks import embedding_work, server_memory
 from tests.benchmarks.jobs import image_prompts, tool_prompts
 from tests.benchmarks.jobs.testbed import OWN, Arm, Job, Sample, Testbed, time_requests
 from tests.benchmarks.llama_servers import LLAMA, LlamaServer, PolledServer
@@ -133,7 +133,7 @@ class Scoring(Prefill):
         answer = call(server.url, "/v1/completions", {**body, "echo": True, "logprobs": 1}, SILENCE_S)
         seconds = time.perf_counter() - started_s
         scored_tokens = len(answer["choices"][0]["logprobs"]["token_logprobs"]) - body["max_tokens"]
-        return Sample(seconds, server.peak_mib(), scored_tokens, scored_tokens)
+        return Sample(seconds, server_memory.peak_mib(server), scored_tokens, scored_tokens)
 
 
 @dataclass(frozen=True)
@@ -214,4 +214,4 @@ class Passages(ServedWorkload):
         with ThreadPoolExecutor(self.CLIENT_COUNT) as clients:
             started_s = time.perf_counter()
             list(clients.map(partial(call, server.url, path, timeout_s=SILENCE_S), bodies))
-            return Sample(time.perf_counter() - started_s, server.peak_mib())
+            return Sample(time.perf_counter() - started_s, server_memory.peak_mib(server))

@@ -11,6 +11,7 @@ from dspark.bench.peer_servers import ChildServer, ComparedCapacity, DsparkServe
 from dspark.bench.runner import BenchRunner
 from dspark.bench.streamed_completions import Body
 from dspark.process.hardware.topology import default_threads
+from tests.benchmarks import server_memory
 from tests.benchmarks.llama_servers import LLAMA, Kind, LlamaServer, Peer
 
 OWN = "dspark"
@@ -66,7 +67,9 @@ def time_requests(server: ChildServer, bodies: Sequence[Body]) -> Sample:
     max_tokens = sum(body["max_tokens"] for body in bodies)
     if written_tokens != max_tokens and all(body.get("ignore_eos") for body in bodies):
         raise server.failed(f"it wrote {written_tokens} tokens instead of {max_tokens}")
-    return Sample(seconds, server.peak_mib(), prompt_tokens, written_tokens if max_tokens > len(bodies) else 0)
+    return Sample(
+        seconds, server_memory.peak_mib(server), prompt_tokens, written_tokens if max_tokens > len(bodies) else 0
+    )
 
 
 @dataclass(frozen=True, slots=True)

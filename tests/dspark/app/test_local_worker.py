@@ -18,11 +18,11 @@ from dspark.app.diagnostics.worker_check import check
 from dspark.app.options.settings import ModelOptions
 from dspark.app.serving import local_worker, standalone, worker_setup
 from dspark.app.serving.local_worker import LocalWorker, WorkerStartError
-from dspark.bench.processes import process_state
 from dspark.process.children.restart import RestartPolicy
 from dspark_proto.transports import Security
 from dspark_workers.activity import TO_PARENT
 from tests.conftest import TinyPair, worker_arguments
+from tests.support.process_status import process_state
 from tests.support.processes import wait_until
 
 PYTHON = sys.executable

@@ -11,15 +11,9 @@ import psutil
 import pytest
 
 from dspark import system
-from dspark.bench.processes import (
-    BenchChildStartError,
-    RestartableProcess,
-    cpu_seconds,
-    process_state,
-    process_tree,
-    rss_kib,
-)
+from dspark.bench.processes import BenchChildStartError, RestartableProcess, cpu_seconds, process_tree
 from dspark.process.children.signals import exit_on_signals
+from tests.support.process_status import process_state, rss_kib
 from tests.support.processes import wait_until
 
 pytestmark = pytest.mark.system

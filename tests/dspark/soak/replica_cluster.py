@@ -20,11 +20,12 @@ import yaml
 
 from dspark.app.launcher import state
 from dspark.app.launcher.backends import AGENT_MODULE
-from dspark.bench.endpoint_view import EndpointView, MetricsReading
+from dspark.bench.metrics_reading import MetricsReading
 from dspark.bench.processes import RestartableProcess
 from tests.lab.chaos.cluster import Cluster
 from tests.lab.chaos.process_names import ENDPOINT
 from tests.lab.proof.target_distribution import checked_dtype
+from tests.support.endpoint_view import EndpointView
 
 CLUSTER_NAME = "soak"
 SURVIVING_ROLE = "main-0"

@@ -2,7 +2,7 @@
 
 from types import SimpleNamespace
 
-from dspark.bench.endpoint_view import MetricsReading
+from dspark.bench.metrics_reading import MetricsReading
 from tests.dspark.soak import replica_cluster
 
 

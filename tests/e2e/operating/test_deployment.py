@@ -14,7 +14,7 @@ import yaml
 from dspark.app.diagnostics import pool_table
 from dspark.app.router.metrics import RouterMetrics
 from dspark.app.router.scheduler import RouterScheduler
-from dspark.bench.endpoint_view import MetricsReading
+from dspark.bench.metrics_reading import MetricsReading
 from dspark.errors import UserError
 from dspark_spark import ui
 from dspark_workers import health

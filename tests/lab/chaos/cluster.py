@@ -20,7 +20,6 @@ from pathlib import Path
 import psutil
 
 from dspark.app.serving.local_worker import READY_PREFIX, ReservedPort
-from dspark.bench.endpoint_view import EndpointView
 from dspark.bench.processes import RestartableProcess, ask_process, process_tree
 from dspark.errors import UserError
 from dspark.process.files import shared_files
@@ -29,6 +28,7 @@ from tests.lab.chaos.prefix_folder import PrefixFolder
 from tests.lab.chaos.process_names import ENDPOINT, IMAGE_DECODER, IMAGE_ENCODER, JOINED_WORKER, LOCAL_WORKER
 from tests.lab.chaos.proxy_handle import ProxyHandle
 from tests.lab.proof.target_distribution import checked_dtype
+from tests.support.endpoint_view import EndpointView
 
 UP_S = 90.0
 ENDPOINT_MODULE = "tests.lab.chaos.endpoint"

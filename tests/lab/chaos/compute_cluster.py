@@ -31,8 +31,7 @@ import psutil
 from dspark.app.pairing.compute.status import FACTS_KEY
 from dspark.app.pairing.network.store import FOLDER_VARIABLE
 from dspark.app.serving.local_worker import ReservedPort
-from dspark.bench.endpoint_view import EndpointView
-from dspark.bench.processes import RestartableProcess, process_state, process_tree
+from dspark.bench.processes import RestartableProcess, process_tree
 from dspark.models.segments import Segment
 from dspark_proto.join.messages import COMPUTE
 from tests.lab.chaos.catalogue import LONG_PROMPT, Case, Lane
@@ -40,6 +39,8 @@ from tests.lab.chaos.cluster import Cluster, command_of, common_options, start_e
 from tests.lab.chaos.faults import EXIT_S, START_S, Evidence, Fault, start_again, wait_for
 from tests.lab.chaos.joined_cluster import pair_stores
 from tests.lab.chaos.pairs import Pair
+from tests.support.endpoint_view import EndpointView
+from tests.support.process_status import process_state
 
 TOLERANCE = 0.25
 """How far a greedy token's logit may lie below the best, in standard deviations of that position's logits."""

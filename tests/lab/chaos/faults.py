@@ -38,11 +38,12 @@ from typing import Any, ClassVar
 
 import psutil
 
-from dspark.bench.endpoint_view import MetricsReading
-from dspark.bench.processes import RestartableProcess, process_state
+from dspark.bench.metrics_reading import MetricsReading
+from dspark.bench.processes import RestartableProcess
 from tests.lab.chaos.cluster import Cluster, Link
 from tests.lab.chaos.load import Load
 from tests.lab.chaos.proxy_handle import ProxyError
+from tests.support.process_status import process_state
 
 EFFECT_S = 25.0
 HEALED_S = 60.0

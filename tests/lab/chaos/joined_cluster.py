@@ -46,13 +46,13 @@ from typing import Any
 
 from dspark.app.pairing.network.store import FOLDER_VARIABLE, PairingStore
 from dspark.app.serving.local_worker import ReservedPort
-from dspark.bench.endpoint_view import EndpointView
 from dspark.bench.processes import RestartableProcess
-from dspark.bench.relay import RelayThread
 from tests.lab.chaos.cluster import Cluster, command_of, common_options, start_endpoint
 from tests.lab.chaos.pairs import Pair
 from tests.lab.chaos.prefix_folder import PrefixFolder
 from tests.lab.chaos.process_names import JOINED_MACHINE, LOCAL_WORKER
+from tests.support.endpoint_view import EndpointView
+from tests.support.relay_thread import RelayThread
 
 OWN = "own"
 JOINED = "joined"

@@ -11,7 +11,7 @@ from typing import ClassVar
 
 import psutil
 
-from dspark.bench.processes import process_state, process_tree
+from dspark.bench.processes import process_tree
 from tests.lab.chaos.faults import (
     EXIT_S,
     START_S,
@@ -23,6 +23,7 @@ from tests.lab.chaos.faults import (
     wait_for,
 )
 from tests.lab.chaos.joined_cluster import JOINED, OWN, JoinedCluster
+from tests.support.process_status import process_state
 
 ACCEPTED = 200
 """Drafts between two changes. A count and no time, or a busy machine would spend the run on starting processes."""

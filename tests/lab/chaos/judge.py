@@ -7,7 +7,7 @@ that a failed run says why.
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 
-from dspark.bench.endpoint_view import MetricsReading
+from dspark.bench.metrics_reading import MetricsReading
 from dspark.soak.memory import MemoryRow
 from tests.lab.chaos.catalogue import DISTRIBUTION_PROMPT, Lane
 from tests.lab.chaos.client import Answer

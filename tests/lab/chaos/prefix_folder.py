@@ -4,7 +4,7 @@ import os
 from contextlib import suppress
 from pathlib import Path
 
-from dspark.bench.endpoint_view import MetricsReading
+from dspark.bench.metrics_reading import MetricsReading
 
 CAPACITY_BYTES = 8 << 20
 """Room for the texts that the load repeats, and so little more that the others keep being evicted."""

@@ -4,7 +4,7 @@
 
 Reads commands from standard input and answers each on standard output, one JSON object a line; ends at the end of its
 input. Commands: ``rule`` (switch a rule on: `action` and the fields of `capture.faults.Rule`), ``clear`` (all rules
-off), ``cut`` (`how`: see `BenchLinkRelay`), ``ask`` (STATS of every connection), ``counts``. Every answer holds all
+off), ``cut`` (`how`: see `CuttableRelay`), ``ask`` (STATS of every connection), ``counts``. Every answer holds all
 counters.
 
 Invariants: without a rule every frame passes unchanged and in order; what was done to how many frames is counted where
@@ -22,11 +22,11 @@ import time
 from collections import Counter
 from typing import Any
 
-from dspark.bench.relay import RelayThread
 from dspark_proto.capture import Direction, Fault, FaultProxy, Rule
 from dspark_proto.capture.faults import FaultAction
 from dspark_proto.transports import ClientTransport, open_client, open_server
 from tests.lab.chaos.probe import StatsProbe
+from tests.support.relay_thread import RelayThread
 
 READY_PREFIX = "proxy ready "
 REPLACED_AFTER_S = 1.0

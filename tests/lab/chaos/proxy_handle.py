@@ -43,7 +43,7 @@ class ProxyHandle:
         self._ask({"do": "clear"})
 
     def cut(self, how: str) -> None:
-        """Reset or half close the connections that are open; see `BenchLinkRelay`."""
+        """Reset or half close the connections that are open; see `CuttableRelay`."""
         self._ask({"do": "cut", "how": how})
 
     def ask_stats(self) -> None:

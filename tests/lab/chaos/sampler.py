@@ -11,13 +11,15 @@ from contextlib import suppress
 
 import psutil
 
-from dspark.bench.processes import ask_process, process_state, process_tree, rss_kib
+from dspark.bench.processes import ask_process, process_tree
 from dspark.process.memory.anonymous_memory import anonymous_kib
 from dspark.soak.memory import MemoryTable
 from tests.lab.chaos.cluster import Cluster
 from tests.lab.chaos.history import History
 from tests.lab.chaos.judge import GUESSES
 from tests.lab.chaos.pairs import DRAFT_MODEL
+from tests.support.endpoint_view import has_series, read_fault_counters
+from tests.support.process_status import process_state, rss_kib
 
 EVERY_S = 1.0
 _READINGS: dict[str, Callable[[int], int]] = {
@@ -77,13 +79,13 @@ class Sampler:
         except OSError, ValueError:
             return
         alarm = metrics.total("alarm", name="zero_acceptance")  # faults raise the others, and rightly so
-        if metrics.has("alarm"):
+        if has_series(metrics, "alarm"):
             self.alarm = max(self.alarm or 0.0, alarm)
         self._history.write(
             "sample",
             running=metrics.total("num_requests_running"),
             alarm=alarm,
-            trouble=metrics.trouble(),
+            trouble=read_fault_counters(metrics),
             pids=pids,
             **usage,
             prefix_folder_bytes=folder.measure() if folder else None,

@@ -5,7 +5,7 @@ import threading
 
 import pytest
 
-from dspark.bench.endpoint_view import EndpointView
+from tests.support.endpoint_view import EndpointView
 
 pytestmark = pytest.mark.system
 

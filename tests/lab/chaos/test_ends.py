@@ -14,8 +14,8 @@ from typer.testing import CliRunner
 
 from dspark.app.serving import cores
 from dspark.app.serving.local_worker import READY_PREFIX
-from dspark.bench.endpoint_view import MetricsReading
-from dspark.bench.processes import BenchChildStartError, process_state
+from dspark.bench.metrics_reading import MetricsReading
+from dspark.bench.processes import BenchChildStartError
 from tests.lab.chaos import cluster as clusters
 from tests.lab.chaos import run as runs
 from tests.lab.chaos.judge import COUNTS, EXERCISED
@@ -23,6 +23,8 @@ from tests.lab.chaos.pairs import Pair
 from tests.lab.chaos.proxy_handle import ProxyError
 from tests.lab.chaos.quiesce import leaks
 from tests.lab.commands import chaos as command
+from tests.support.endpoint_view import has_series
+from tests.support.process_status import process_state
 
 pytestmark = pytest.mark.system
 
@@ -65,7 +67,7 @@ def test_series_are_summed_over_the_labels_that_are_not_given() -> None:
     assert metrics.total("drops") == 3.0
     assert metrics.total("drops", cause="b") == 2.0
     assert metrics.total("drops", cause="c") == 0.0
-    assert (metrics.has("drops"), metrics.has("drop")) == (True, False)
+    assert (has_series(metrics, "drops"), has_series(metrics, "drop")) == (True, False)
 
 
 def test_an_interrupt_under_load_is_gentle_and_the_next_one_is_not() -> None:

@@ -149,7 +149,7 @@ class FakeView:
         self._drops, self._state = list(drops), state
 
     def metrics(self) -> Any:
-        from dspark.bench.endpoint_view import MetricsReading
+        from dspark.bench.metrics_reading import MetricsReading
 
         value = self._drops.pop(0) if len(self._drops) > 1 else self._drops[0]
         return MetricsReading({'wire_drops_total{cause="bad_prefix_crc"}': value})

@@ -8,8 +8,6 @@ from collections.abc import Iterator
 import psutil
 import pytest
 
-from dspark.bench.processes import process_state
-from dspark.bench.relay import RelayThread
 from dspark_proto import VerifierConnection
 from dspark_proto.frame import encode_frame
 from dspark_proto.messages import Ping, Stats
@@ -17,7 +15,9 @@ from dspark_proto.transports import ClientTransport, open_client, open_server
 from tests.benchmarks.wire_peers import Layout
 from tests.lab.chaos import proxy_handle
 from tests.lab.chaos.proxy_handle import ProxyError, ProxyHandle
+from tests.support.process_status import process_state
 from tests.support.processes import wait_until
+from tests.support.relay_thread import RelayThread
 
 pytestmark = pytest.mark.system
 

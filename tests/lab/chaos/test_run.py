@@ -8,8 +8,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from dspark.bench.endpoint_view import MetricsReading
-from dspark.bench.processes import process_state
+from dspark.bench.metrics_reading import MetricsReading
 from dspark.errors import UserError
 from tests.lab.chaos import cluster, endurance
 from tests.lab.chaos import run as runs
@@ -23,6 +22,7 @@ from tests.lab.chaos.report import as_text
 from tests.lab.chaos.schedule import Planned
 from tests.lab.chaos.timeline import read_timeline
 from tests.lab.proof.target_distribution import checked_dtype
+from tests.support.process_status import process_state
 from tests.support.processes import ROOT
 
 pytestmark = pytest.mark.system

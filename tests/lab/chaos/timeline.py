@@ -5,7 +5,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from dspark.bench.endpoint_view import MetricsReading
+from dspark.bench.metrics_reading import MetricsReading
 from dspark.errors import UserError
 from dspark.soak.acceptance import DraftTotals
 from tests.lab.chaos.judge import exercised

@@ -30,9 +30,10 @@ from unittest import mock
 from dspark.app.options.settings import AnswerMemoryOptions, DecodingOptions, ModelOptions
 from dspark.app.serving import local_worker, standalone
 from dspark.app.serving.verifier_setup import VerifierOptions
-from dspark.bench.endpoint_view import EndpointView, MetricsReading
+from dspark.bench.metrics_reading import MetricsReading
 from tests.lab.proof.observer import Observer
 from tests.lab.proof.target_distribution import checked_dtype
+from tests.support.endpoint_view import EndpointView
 
 if TYPE_CHECKING:
     from dspark_spark.build import LoadedVerifier

@@ -15,7 +15,6 @@ import numpy as np
 import psutil
 import pytest
 
-from dspark.bench.relay import RelayThread
 from dspark.errors import GroupBrokenError
 from dspark.models.config import ModelConfigError
 from dspark.models.engines import register
@@ -28,6 +27,7 @@ from dspark.targets.source import open_target
 from dspark_spark.engine.pacing import pass_times
 from tests.support.llama_cpp_models import write_qwen
 from tests.support.processes import wait_until
+from tests.support.relay_thread import RelayThread
 from tests.support.rpc_servers import BarePort, rpc_children
 
 pytestmark = [pytest.mark.system, pytest.mark.usefixtures("with_llama_cpp")]

@@ -1,15 +1,13 @@
 """A read-only client for a running dspark server's `/metrics` and `/version`, for benchmarks and fault tests."""
 
 import json
-from dataclasses import dataclass
 from http.client import HTTPException
 from typing import Any
 
+from dspark.bench.metrics_reading import MetricsReading
 from dspark.process import http_client
 
 READ_TIMEOUT_S = 10.0
-_PREFIX = "dspark:"
-
 FAULT_COUNTERS = (
     "proposal_discards_total",
     "wire_drops_total",
@@ -20,35 +18,13 @@ FAULT_COUNTERS = (
 """The counters that grow when the server notices a fault of a worker, or of the connection to it."""
 
 
-@dataclass(frozen=True)
-class MetricsReading:
-    """One reading of `/metrics`. `series` maps each full series name, without dspark's prefix, to its value."""
+def has_series(metrics: MetricsReading, name: str) -> bool:
+    return any(series.partition("{")[0] == name for series in metrics.series)
 
-    series: dict[str, float]
 
-    @staticmethod
-    def parse(page: str) -> MetricsReading:
-        """Parse Prometheus' text format. Raises ValueError for any other text."""
-        lines = (line.rpartition(" ") for line in page.splitlines() if not line.startswith("#"))
-        return MetricsReading({name.removeprefix(_PREFIX): float(value) for name, _, value in lines if name})
-
-    def total(self, name: str, /, **labels: str) -> float:
-        """Return the sum of the series called `name` that have these `labels`, or 0 if there are none."""
-        label_filters = [f'{label}="{value}"' for label, value in labels.items()]
-        return sum(
-            value
-            for series, value in self.series.items()
-            if series.partition("{")[0] == name and all(label in series for label in label_filters)
-        )
-
-    def has(self, name: str) -> bool:
-        return any(series.partition("{")[0] == name for series in self.series)
-
-    def trouble(self) -> dict[str, float]:
-        """Return the fault counters (`FAULT_COUNTERS`) that are not 0, by their names with labels."""
-        return {
-            name: value for name, value in self.series.items() if value and name.partition("{")[0] in FAULT_COUNTERS
-        }
+def read_fault_counters(metrics: MetricsReading) -> dict[str, float]:
+    """Return the `FAULT_COUNTERS` that are not 0, by their names with labels."""
+    return {name: value for name, value in metrics.series.items() if value and name.partition("{")[0] in FAULT_COUNTERS}
 
 
 class EndpointView:

@@ -9,16 +9,9 @@ import re
 from collections.abc import Sequence
 from itertools import product
 
+from dspark.bench.chat_prompts import TEMPLATES, TOPICS, split_items
 from dspark.errors import UserError
 
-_TOPICS = """volcanoes; sourdough bread; inflation; the Roman army; sleep; bicycles; jazz; vaccines; tides;
-chess openings; solar panels; moving house; job interviews; house plants; the printing press; coral reefs; mortgages;
-running a marathon; black holes; coffee; learning Spanish; recycling; elections; dogs; earthquakes; photography;
-passwords; camping; tea; bridges; migraine; the Silk Road; electric cars; poetry; glaciers; wine; taxes; meditation;
-satellites; knitting; the Vikings; allergies; public speaking; bees; cheese; rainforests; insurance; piano practice;
-maps; trains"""
-_CHAT_TEMPLATES = """Explain {} to a beginner.; What do people get wrong about {}?; Give me practical advice on {}.;
-Write a short paragraph about {}.; Why should I care about {}?; Tell me three surprising facts about {}."""
 _GERMAN_TOPICS = """Vulkane; Sauerteig; Inflation; das Römische Reich; Schlaf; Fahrräder; Jazz; Impfungen;
 Ebbe und Flut; Schach; Solaranlagen; einen Umzug; Bewerbungen; Zimmerpflanzen; den Buchdruck; Korallenriffe; Kredite;
 Marathonläufe; Schwarze Löcher; Kaffee; Fremdsprachen; Mülltrennung; Wahlen; Hunde; Erdbeben; Fotografie; Passwörter;
@@ -33,15 +26,11 @@ stopped working after a month; came without a manual; is smaller than shown; sme
 was sent to my old address; is missing a part"""
 
 
-def _split_items(text: str) -> list[str]:
-    return re.split(r";\s", text)
-
-
-_COMPLAINTS = [f"Answer this customer of our shop: My {{}} (order #) {trouble}." for trouble in _split_items(_TROUBLES)]
+_COMPLAINTS = [f"Answer this customer of our shop: My {{}} (order #) {trouble}." for trouble in split_items(_TROUBLES)]
 KINDS = {
-    "shop": (_COMPLAINTS, _split_items(_GOODS)),
-    "german": (_split_items(_GERMAN_TEMPLATES), _split_items(_GERMAN_TOPICS)),
-    "chat": (_split_items(_CHAT_TEMPLATES), _split_items(_TOPICS)),
+    "shop": (_COMPLAINTS, split_items(_GOODS)),
+    "german": (split_items(_GERMAN_TEMPLATES), split_items(_GERMAN_TOPICS)),
+    "chat": (split_items(TEMPLATES), split_items(TOPICS)),
 }
 """The prompt templates of each kind, and the topics that fill them."""
 
