@@ -142,18 +142,14 @@ def conformance_run(
 
 def _own_workers() -> Sequence[Peer]:
     from dspark.conformance.worker import worker_peers
-    from dspark_workers.worker import Worker
 
-    return worker_peers(Worker)
+    return worker_peers()
 
 
 def _own_verifiers() -> Sequence[Peer]:
-    from dspark.conformance.verifier import VerifierParts, verifier_peers
-    from dspark_spark.drafting.draft_link import DraftLink
-    from dspark_spark.drafting.leases import DraftLease, DraftRequest
-    from dspark_spark.drafting.proposals import read_proposal
+    from dspark.conformance.verifier import verifier_peers
 
-    return verifier_peers(VerifierParts(DraftLink, DraftLease, DraftRequest, read_proposal))
+    return verifier_peers()
 
 
 def conformance_facts(

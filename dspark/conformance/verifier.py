@@ -12,17 +12,19 @@ import threading
 from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
-from typing import Any, Protocol
 
 import numpy as np
 
 from dspark.sampling.dyadic import RowError
 from dspark_proto import EMPTY_DIGEST, HelloParameters, Lane, ProposalReady, prefix_digest, spoken_versions
 from dspark_proto.buffers import Buffer
-from dspark_proto.conformance import Facts, InProcess, Peer, Role, Testee, reference_facts
+from dspark_proto.conformance import Facts, InProcess, Peer, Role, reference_facts
 from dspark_proto.conformance.facts import REFERENCE_SECRET, VERIFIER_EPOCH
 from dspark_proto.placement import Place
 from dspark_proto.transports import ClientTransport
+from dspark_spark.drafting.draft_link import DraftLink
+from dspark_spark.drafting.leases import DraftLease, DraftRequest
+from dspark_spark.drafting.proposals import read_proposal
 
 DEADLINE_MS = 2000
 """The deadline of a round. The drafter may offer less."""
@@ -47,23 +49,6 @@ If the worker has no capacity for a request, the next request in its slot tries 
 """
 
 
-class ProposalLike(Protocol):
-    """What `MockEngineRequests` needs of `dspark_spark.drafting.proposals.Proposal`."""
-
-    @property
-    def tokens(self) -> list[int]: ...
-
-
-@dataclass(frozen=True, slots=True)
-class VerifierParts:
-    """What the harness needs of `dspark_spark`: `DraftLink`, `DraftLease`, `DraftRequest` and `read_proposal`."""
-
-    link: Callable[..., Any]
-    lease: Callable[..., Any]
-    request: Callable[..., Any]
-    read: Callable[[ProposalReady, int], ProposalLike]
-
-
 def parameters(facts: Facts) -> HelloParameters:
     """Return the link's handshake parameters, with every optional feature turned on."""
     return facts.parameters(
@@ -80,7 +65,7 @@ def parameters(facts: Facts) -> HelloParameters:
 class _Request:
     """A mock request."""
 
-    lease: Any  # its `DraftLease` of a slot on the drafter
+    lease: DraftLease  # its slot on the drafter
     tokens: list[int]  # ends with the anchor, which is the last committed token
     kind_index: int  # into `REQUEST_KINDS`
     round: int = 0
@@ -98,9 +83,8 @@ class _Request:
 class MockEngineRequests:
     """A mock of the engine that keeps a few requests running over the real draft link."""
 
-    def __init__(self, parts: VerifierParts, offer: HelloParameters, client: ClientTransport, **clock: Any) -> None:
-        self.link = parts.link("conformance", offer, DEADLINE_MS, client, **clock)
-        self._parts = parts
+    def __init__(self, offer: HelloParameters, client: ClientTransport, now_ns: Callable[[], int]) -> None:
+        self.link = DraftLink("conformance", offer, DEADLINE_MS, client, now_ns)
         self._vocab = offer.compatibility.vocab_size
         width = len(offer.compatibility.tap_layers) * offer.compatibility.tap_width
         self._taps = np.full((MAX_TEXT_TOKENS, width), 0x3F80, np.uint16)  # 1.0 in bf16
@@ -134,7 +118,7 @@ class MockEngineRequests:
         self._session_count += 1
         tokens = [(self._session_count * 11 + position) % 97 for position in range(PROMPT_TOKENS)]  # arbitrary ids
         lane, support, temperature = REQUEST_KINDS[kind_index]
-        lease = self._parts.lease(
+        lease = DraftLease(
             slot=slot,
             session=self._session_count,
             seed=-self._session_count,
@@ -162,11 +146,11 @@ class MockEngineRequests:
                 ready_requests.append(request)
         return ready_requests
 
-    def _make_draft_request(self, request: _Request) -> Any:
+    def _make_draft_request(self, request: _Request) -> DraftRequest:
         request.round += 1
         accepted = request.accepted
         request.accepted = None
-        return self._parts.request(
+        return DraftRequest(
             lease=request.lease,
             round=request.round,
             anchor_token=request.tokens[-1],
@@ -180,7 +164,7 @@ class MockEngineRequests:
         """Accept a varying number of drafts, and append a token of the target."""
         if event is not None:
             try:
-                drafted = self._parts.read(event, self._vocab).tokens
+                drafted = read_proposal(event, self._vocab).tokens
                 request.accepted = event.round % (event.depth + 1)
                 request.tokens += drafted[: request.accepted]
             except RowError as error:
@@ -204,8 +188,7 @@ class LinkMachine:
 
     place: Place | None = None
 
-    def __init__(self, parts: VerifierParts, facts: Facts) -> None:
-        self._parts = parts
+    def __init__(self, facts: Facts) -> None:
         self._offer = parameters(facts)
         self._requests: MockEngineRequests | None = None
         self._now_ns = 0
@@ -250,7 +233,7 @@ class LinkMachine:
     def _run(self) -> None:
         try:
             self._resume.acquire()
-            self._requests = MockEngineRequests(self._parts, self._offer, self, now_ns=lambda: self._now_ns)
+            self._requests = MockEngineRequests(self._offer, self, now_ns=lambda: self._now_ns)
             while True:
                 if not self._requests.step():
                     self._pause()
@@ -290,13 +273,12 @@ class LinkMachine:
 class LinkTestee(InProcess):
     """The testee for `DraftLink`. It stops the previous link and starts a new link for each case."""
 
-    def __init__(self, parts: VerifierParts, facts: Facts, transport: str) -> None:
+    def __init__(self, transport: str, facts: Facts) -> None:
         super().__init__(Role.VERIFIER, facts, self._start_machine, transport)
-        self._parts = parts
         self._machine: LinkMachine | None = None
 
     def _start_machine(self) -> LinkMachine:
-        self._machine = LinkMachine(self._parts, self.facts)
+        self._machine = LinkMachine(self.facts)
         return self._machine
 
     def close(self) -> None:
@@ -307,11 +289,8 @@ class LinkTestee(InProcess):
             self._machine = None
 
 
-def verifier_peers(parts: VerifierParts) -> tuple[Peer, ...]:
+def verifier_peers() -> tuple[Peer, ...]:
     """Return the verifiers to test: plain, with a secret, without taps (hidden states), and with the final norm."""
-
-    def make_testee(transport: str, facts: Facts) -> Testee:
-        return LinkTestee(parts, facts, transport)
 
     variants = (
         reference_facts(),
@@ -320,4 +299,4 @@ def verifier_peers(parts: VerifierParts) -> tuple[Peer, ...]:
         reference_facts(final_norm=True),
     )
     variants_with_timeout = [replace(facts, deadline_ms=HARNESS_TIMEOUT_MS) for facts in variants]
-    return tuple(Peer("own verifier", Role.VERIFIER, facts, make_testee) for facts in variants_with_timeout)
+    return tuple(Peer("own verifier", Role.VERIFIER, facts, LinkTestee) for facts in variants_with_timeout)

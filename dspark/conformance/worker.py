@@ -9,32 +9,24 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import lru_cache, partial
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Any
 
 from dspark.drafters.blocks.drafter import BlockDrafter
 from dspark_proto import HelloParameters, spoken_versions
 from dspark_proto.conformance import Facts, InProcess, Peer, Role, Testee
 from dspark_proto.conformance.facts import REFERENCE_SECRET
 from dspark_proto.transports import PeerFrame
+from dspark_workers.worker import Worker
 
 WORKER_EPOCH = 77
 """The id of the worker's process, which a real worker draws at random."""
 _HARNESS_PEER_ID = b"harness"
 
 
-class WorkerLike(Protocol):
-    """What the harness needs of `dspark_workers.worker.Worker`."""
-
-    def receive(self, arrivals: Any, now_ns: int) -> None: ...
-    def draft_pending(self) -> None: ...
-    def expire(self, now_ns: int) -> None: ...
-    def outbox(self) -> Any: ...
-
-
 class WorkerStateMachine:
     """Adapts the worker to `PeerMachine`, the harness's interface for a peer without sockets or a clock."""
 
-    def __init__(self, worker: WorkerLike) -> None:
+    def __init__(self, worker: Worker) -> None:
         self._worker = worker
 
     def start(self, now_ns: int) -> list[bytes]:
@@ -68,7 +60,7 @@ class _TinyDrafter:
     facts: Facts
     max_depth: int
 
-    def new_worker(self, worker_class: Callable[..., WorkerLike], facts: Facts) -> WorkerStateMachine:
+    def new_worker(self, facts: Facts) -> WorkerStateMachine:
         """Return a new worker that uses the secret in ``facts``."""
         parameters = HelloParameters(
             facts.compatibility,
@@ -81,7 +73,7 @@ class _TinyDrafter:
             versions=spoken_versions(facts.compatibility, drafter=True, allow_v1=True),
             authentication=facts.authentication,
         )
-        return WorkerStateMachine(worker_class(self.new_drafter(), parameters, slots=4, length=512))
+        return WorkerStateMachine(Worker(self.new_drafter(), parameters, slots=4, length=512))
 
 
 @lru_cache(maxsize=1)
@@ -145,7 +137,7 @@ def _tiny_mtp_drafter() -> _TinyDrafter:
     return _TinyDrafter(load, facts, spec.max_depth)
 
 
-def worker_peers(worker_class: Callable[..., WorkerLike]) -> tuple[Peer, ...]:
+def worker_peers() -> tuple[Peer, ...]:
     """Return the workers to test: a block drafter without and with a secret, a draft model, and an MTP head."""
     block_drafter, model_drafter = _tiny_drafters()
     mtp_drafter = _tiny_mtp_drafter()
@@ -157,7 +149,7 @@ def worker_peers(worker_class: Callable[..., WorkerLike]) -> tuple[Peer, ...]:
                 for drafter in (block_drafter, model_drafter, mtp_drafter)
                 if drafter.facts.compatibility == facts.compatibility
             )
-            return tiny_drafter.new_worker(worker_class, facts)
+            return tiny_drafter.new_worker(facts)
 
         return InProcess(Role.DRAFTER, facts, new_worker, transport)
 

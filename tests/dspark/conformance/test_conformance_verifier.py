@@ -5,11 +5,10 @@ from typing import Any
 
 import pytest
 
-from dspark.conformance.verifier import VerifierParts, verifier_peers
+from dspark.conformance.verifier import verifier_peers
 from dspark_proto import conformance as harness
 from dspark_proto.conformance import Behaviour, CaseResult, Closure, Residue, Role
-from dspark_spark.drafting.draft_link import DraftLink
-from dspark_spark.drafting.leases import DraftLease, DraftRequest
+from dspark_spark.drafting.leases import DraftRequest
 from dspark_spark.drafting.link.handshake import LinkHandshake
 from dspark_spark.drafting.link.rounds import LinkRounds
 from dspark_spark.drafting.link.slot_table import LinkSlotTable
@@ -17,12 +16,10 @@ from dspark_spark.drafting.proposals import Proposal, read_proposal
 
 pytestmark = pytest.mark.system
 
-PARTS = VerifierParts(DraftLink, DraftLease, DraftRequest, read_proposal)
 
-
-def run(*patterns: str, parts: VerifierParts = PARTS, transport: str = "inproc") -> list[CaseResult]:
+def run(*patterns: str, transport: str = "inproc") -> list[CaseResult]:
     cases = harness.select(Role.VERIFIER, patterns)
-    return [r for peer in verifier_peers(parts) for r in peer.run(cases, transport, lambda result: None)]
+    return [r for peer in verifier_peers() for r in peer.run(cases, transport, lambda result: None)]
 
 
 def failed(results: list[CaseResult]) -> list[str]:
@@ -69,8 +66,9 @@ def unchecked(event: Any, vocab: int) -> Proposal:
     return Proposal(list(event.tokens), [])
 
 
-def test_a_verifier_that_does_not_check_rows_is_found() -> None:
-    assert failed(run("DSP2-ROW-100", "DSP2-ROW-430", parts=replace(PARTS, read=unchecked))) == [
+def test_a_verifier_that_does_not_check_rows_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("dspark.conformance.verifier.read_proposal", unchecked)
+    assert failed(run("DSP2-ROW-100", "DSP2-ROW-430")) == [
         "DSP2-ROW-100",
         "DSP2-ROW-430",
     ]
@@ -84,8 +82,9 @@ class Leaking:
         return read_proposal(event, vocab)
 
 
-def test_a_block_that_is_never_released_is_found() -> None:
-    assert failed(run("DSP2-BUF-104", parts=replace(PARTS, read=Leaking()))) == ["DSP2-BUF-104"]
+def test_a_block_that_is_never_released_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("dspark.conformance.verifier.read_proposal", Leaking())
+    assert failed(run("DSP2-BUF-104")) == ["DSP2-BUF-104"]
 
 
 def test_a_link_that_does_not_reset_a_lost_generation_is_found(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -5,14 +5,13 @@ import pytest
 from dspark.conformance.worker import worker_peers
 from dspark.sampling import philox
 from dspark_proto import conformance as harness
-from dspark_workers.worker import Worker
 
 pytestmark = pytest.mark.system
 
 
 @pytest.fixture(scope="module")
 def testee() -> harness.Testee:
-    peer = worker_peers(Worker)[0]
+    peer = worker_peers()[0]
     return peer.open("inproc", peer.facts)
 
 
@@ -27,7 +26,7 @@ def test_the_worker_passes_every_case(testee: harness.Testee) -> None:
 
 @pytest.mark.parametrize(("peer", "family"), [(2, "TOK"), (3, "FIN")], ids=["draft model", "MTP head"])
 def test_a_worker_that_reads_tokens_passes_the_cases_of_its_version(peer: int, family: str) -> None:
-    results = worker_peers(Worker)[peer].run(harness.all_cases(), "inproc", lambda result: None)
+    results = worker_peers()[peer].run(harness.all_cases(), "inproc", lambda result: None)
     assert [(r.case.id, r.note) for r in results if not r.good or r.left_out] == []
     assert len(results) == len(harness.select(harness.Role.DRAFTER, [family]))
 
