@@ -4,7 +4,7 @@ An *invitation* is a one-time code, which the user gives to `dspark join` on the
 the server the *host*, and that machine a *guest*. The port stays closed unless a machine is paired or invited.
 """
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
@@ -21,14 +21,12 @@ if TYPE_CHECKING:
 
 
 @contextmanager
-def hosting(
-    joining: JoiningOptions, services: Mapping[str, Service], on_change: Callable[[], None] = lambda: None
-) -> Iterator[PairingHost | None]:
+def hosting(joining: JoiningOptions, services: Mapping[str, Service]) -> Iterator[PairingHost | None]:
     """Listen during the block, or yield None if no machine can join. Raises UserError for unusable options.
 
-    Guests may open streams to the `services`. `on_change` is passed on to the `PairingHost`.
+    Guests may open streams to the `services`.
     """
-    host = _open_host(joining, services, on_change)
+    host = _open_host(joining, services)
     try:
         yield host
     finally:
@@ -37,9 +35,7 @@ def hosting(
                 host.close()
 
 
-def _open_host(
-    joining: JoiningOptions, services: Mapping[str, Service], on_change: Callable[[], None]
-) -> PairingHost | None:
+def _open_host(joining: JoiningOptions, services: Mapping[str, Service]) -> PairingHost | None:
     """Start a `PairingHost` if a machine is paired or invited. Failing is fatal only if an option asks for pairing."""
     from dspark.app.pairing.network.addresses import parse_address
     from dspark.app.pairing.network.store import PairingStore
@@ -60,13 +56,13 @@ def _open_host(
         from dspark.app.pairing.network.ports import PortError
 
         try:
-            host = PairingHost(store, listen_address, services, on_change, invite=joining.invite)
+            host = PairingHost(store, listen_address, services, invite=joining.invite)
         except PortError as error:
             if joining.invite or joining.lenders or (error.is_in_use and has_pairing_options):
                 raise
             # The usual causes are a second server on this machine, and a laptop that is away from that network.
             say(f"warning: paired machines cannot join this server until it gets its port: {error}")
-            return PairingHost(store, listen_address, services, on_change, waits_for_port=True)
+            return PairingHost(store, listen_address, services, waits_for_port=True)
     except UserError as error:
         if joining.invite or has_pairing_options:
             raise

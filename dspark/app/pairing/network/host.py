@@ -73,8 +73,8 @@ class GuestState:
 class PairingHost:
     """The thread-safe interface to a host, whose links run in a background thread.
 
-    Guests may open streams to the `services`. `on_change` is called whenever `guests` changes. It runs in the links'
-    thread, so it must return quickly. With `invite`, the host also makes a `code` with which one new guest can pair.
+    Guests may open streams to the `services`. With `invite`, the host also makes a `code` with which one new guest
+    can pair.
 
     Raises UserError if the store's folder cannot be used, and PortError for a port. With `waits_for_port`, it keeps
     trying the link's port instead.
@@ -85,14 +85,13 @@ class PairingHost:
         store: PairingStore,
         address: HostAddress,
         services: Mapping[str, Service],
-        on_change: Callable[[], None] = lambda: None,
         *,
         invite: bool = False,
         waits_for_port: bool = False,
     ) -> None:
         self.address = address
         self._is_closed = False
-        self._server = _LinkServer(store, address, services, on_change)
+        self._server = _LinkServer(store, address, services)
         self._loop = LoopThread()
         try:
             self._loop.run(self._server.start(invite, waits_for_port))
@@ -181,15 +180,12 @@ class PairingHost:
 class _LinkServer:
     """The implementation of `PairingHost`. Its methods run in the links' thread, and its dicts are by public key."""
 
-    def __init__(
-        self, store: PairingStore, address: HostAddress, services: Mapping[str, Service], on_change: Callable[[], None]
-    ) -> None:
+    def __init__(self, store: PairingStore, address: HostAddress, services: Mapping[str, Service]) -> None:
         self.snapshot: tuple[GuestState, ...] = ()
         """An immutable copy of the guests' states, which other threads read without a lock."""
         self._store = store
         self._address = address
         self._services = services
-        self._on_change = on_change
         self._public_key, self._secret_key = store.keys
         self._pairings: dict[bytes, Pairing] = {}
         self._suspended_keys: set[bytes] = set()
@@ -326,11 +322,7 @@ class _LinkServer:
                 self._store.update(self._pairings[key])
 
     def _publish_snapshot(self) -> None:
-        previous_snapshot = self.snapshot
         self.snapshot = tuple(self._states.values())
-        if self.snapshot != previous_snapshot:
-            # In a callback of its own, an exception is only logged and cannot end a link.
-            asyncio.get_running_loop().call_soon(self._on_change)
 
     def _find_pending_guest(self, key: bytes) -> Party | None:
         guest = self._invitation.pending_guest if self._invitation else None

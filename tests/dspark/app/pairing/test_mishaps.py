@@ -105,8 +105,8 @@ async def test_a_socket_that_has_broken_costs_its_own_stream():
     assert not link.ended.done()
 
 
-def test_a_check_or_an_observer_that_raises_stops_nothing(machines):
-    first = machines.host(on_change=failing, invite=True)
+def test_a_check_that_raises_stops_nothing(machines):
+    first = machines.host(invite=True)
     machines.join(first.code, services={m.DRAFTS: echo}).next(Connected)
     wait_until(lambda: first.guests and first.guests[0].round_trip_ms)
     checks = [bool, failing]
