@@ -9,10 +9,9 @@ import sys
 import time
 import uuid
 from collections.abc import Mapping, Sequence
-from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING, Any
 
 from dspark.app.pairing.network.store import FOLDER_VARIABLE as PAIRINGS
 from dspark.bench.processes import RestartableProcess, cpu_seconds, process_tree
@@ -101,32 +100,23 @@ class RunningBenchServer:
         return {}
 
 
-class RemoteLayerHolder(Protocol):
-    """Another process that holds some of a server's layers, such as an RPC server. `near` is the server's process."""
-
-    def started(self, near: RestartableProcess) -> AbstractContextManager[None]: ...
-    def counters(self) -> dict[str, float]: ...
-    def cpu_seconds(self) -> float: ...
-    def stop(self) -> None: ...
-
-
 class ChildServer(RunningBenchServer):
     """One server process with its descendants."""
 
     def __init__(self, name: str, child: RestartableProcess) -> None:
         super().__init__(name)
         self.child = child
-        self.far: RemoteLayerHolder | None = None
-        """The process that holds some of this server's layers, if there is one."""
 
     def start(self) -> None:
         """Start, and wait until it answers. Raises UserError."""
         try:
-            with self.far.started(self.child) if self.far else nullcontext():
-                self.child.start()
+            self._spawn()
         except OSError as error:
             raise UserError(f"{self.name} cannot be started: {error}") from None
         self._wait()
+
+    def _spawn(self) -> None:
+        self.child.start()
 
     def _wait(self) -> None:
         """Wait until the process has printed its address."""
@@ -138,17 +128,11 @@ class ChildServer(RunningBenchServer):
         return UserError(self.child.with_last_lines(problem))
 
     def cpu_seconds(self) -> float:
-        """Return the CPU time used so far, including the descendants and the holder of remote layers."""
-        own_cpu_s = sum(cpu_seconds(pid) for pid in process_tree(self.child.pid))
-        return own_cpu_s + (self.far.cpu_seconds() if self.far else 0)
-
-    def counters(self) -> dict[str, float]:
-        return self.far.counters() if self.far else {}
+        """Return the CPU time used so far, including the descendants."""
+        return sum(cpu_seconds(pid) for pid in process_tree(self.child.pid))
 
     def stop(self) -> None:
         self.child.stop()
-        if self.far:
-            self.far.stop()
 
 
 class DsparkServer(ChildServer):
@@ -180,7 +164,7 @@ class DsparkServer(ChildServer):
                 return
 
     def counters(self) -> dict[str, float]:
-        return read_metrics(self.url).series | super().counters()
+        return read_metrics(self.url).series
 
     def facts(self) -> dict[str, Any]:
         """Return the server's version, model and engine facts, including the dtype that it really computes in."""

@@ -7,7 +7,7 @@ if that is more. A process with less than `MIN_MEASURED_S` after its warm-up is 
 """
 
 import statistics
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 
 WARM_UP_S = 45.0
 MIN_MEASURED_S = 45.0
@@ -34,23 +34,8 @@ class MemoryRow:
         return self.growth_mib is None or self.growth_mib <= self.bound_mib
 
 
-@dataclass
-class MemoryTable:
-    """The samples (time in seconds, size in KiB) of every process, by its name and pid."""
-
-    samples: dict[tuple[str, int], list[tuple[float, int]]] = field(default_factory=dict)
-
-    def add(self, name: str, pid: int, at_s: float, kib: int) -> None:
-        """Add a sample. A size of 0 means that the process is gone, and is ignored."""
-        if kib:
-            self.samples.setdefault((name, pid), []).append((at_s, kib))
-
-    def rows(self) -> list[MemoryRow]:
-        """Return the memory trend of each process."""
-        return [_fit_trend(name, pid, samples) for (name, pid), samples in sorted(self.samples.items())]
-
-
-def _fit_trend(name: str, pid: int, samples: list[tuple[float, int]]) -> MemoryRow:
+def fit_trend(name: str, pid: int, samples: list[tuple[float, int]]) -> MemoryRow:
+    """Return the trend of a process from its samples, each a time in seconds and a size in KiB."""
     start_s = samples[0][0]
     end_s = samples[-1][0]
     warm_up_s = max(WARM_UP_S, (end_s - start_s) / 3)

@@ -9,7 +9,7 @@ from itertools import pairwise
 from typing import Any
 
 from dspark.soak.acceptance import DraftTotals, acceptance, find_acceptance_drop
-from dspark.soak.memory import MemoryTable
+from dspark.soak.memory import fit_trend
 
 MAX_PLOT_POINTS = 24
 HARMLESS_ALARMS = {"drafts_resting", "certificate_ending"}
@@ -65,10 +65,8 @@ def evaluate(samples: Sequence[SoakSample], failures: Mapping[str, int]) -> dict
 
 def _memory_problems(samples: Sequence[SoakSample]) -> Iterator[str]:
     for url in samples[0].memory_kib:
-        table = MemoryTable()
-        for sample in samples:
-            table.add(url, pid=0, at_s=sample.at_s, kib=sample.memory_kib[url])  # `started` detects restarts
-        row = next(iter(table.rows()), None)
+        sizes = [(sample.at_s, sample.memory_kib[url]) for sample in samples if sample.memory_kib[url]]
+        row = fit_trend(url, pid=0, samples=sizes) if sizes else None  # `started` detects restarts
         if len({sample.started[url] for sample in samples}) > 1:
             yield f"{url} was restarted"
         elif row is None:

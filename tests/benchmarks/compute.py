@@ -38,7 +38,7 @@ from dspark import __version__
 from dspark.app.serving.cores import cpu_name
 from dspark.bench.cases import BenchCase, BenchPrompts
 from dspark.bench.metrics_reading import MetricsReading
-from dspark.bench.peer_servers import ChildServer, ComparedCapacity, DsparkServer, download_models
+from dspark.bench.peer_servers import ComparedCapacity, DsparkServer, download_models
 from dspark.bench.processes import bound_to
 from dspark.bench.record import Repetition, format_optional, pooled, pooled_ratio
 from dspark.bench.remote_pair import split_cores
@@ -49,6 +49,7 @@ from dspark.training.held_out import PROMPTS
 from tests.benchmarks import compute_servers, server_memory
 from tests.benchmarks.compute_servers import CABLE_BYTES, EXCHANGE_SECONDS, ComputePair, FirstSide, SecondSide, Testbed
 from tests.benchmarks.llama_servers import Peer
+from tests.benchmarks.spread_servers import SpreadServer
 from tests.lab.two_hosts import Cable, TwoHosts
 
 ALONE = "one machine"
@@ -83,7 +84,7 @@ class Options:
 class _Row:
     """A server, and the conditions under which it is measured. It starts on `start_cable`."""
 
-    server: ChildServer
+    server: SpreadServer
     cable: Cable = FAST
     is_slow: bool = False
     start_cable: Cable = FAST

@@ -33,7 +33,7 @@ from typing import Any
 
 from dspark.app.pairing.compute.status import FACTS_KEY
 from dspark.app.pairing.network.store import FOLDER_VARIABLE
-from dspark.bench.peer_servers import START_TIMEOUT_S, ComparedCapacity, DsparkServer, dspark_child
+from dspark.bench.peer_servers import START_TIMEOUT_S, ComparedCapacity, dspark_child
 from dspark.bench.processes import RestartableProcess, bound_to, cpu_seconds, process_tree
 from dspark.bench.remote_pair import RoleCpus
 from dspark.bench.streamed_completions import Body, TimedCompletion, ask
@@ -41,6 +41,7 @@ from dspark.errors import UserError
 from dspark.process.access import secret_files
 from dspark_proto.join.messages import COMPUTE
 from tests.benchmarks.llama_servers import NEVER, LlamaServer, Peer
+from tests.benchmarks.spread_servers import SpreadDsparkServer
 from tests.lab.chaos.joined_cluster import pair_stores
 from tests.lab.two_hosts import TwoHosts
 from tests.support.process_status import rss_kib
@@ -122,7 +123,7 @@ class SecondSide:
         self.child.stop()
 
 
-class FirstSide(DsparkServer):
+class FirstSide(SpreadDsparkServer):
     """`dspark serve` on the first machine."""
 
     def __init__(self, name: str, testbed: Testbed, arguments: Sequence[str] = ()) -> None:

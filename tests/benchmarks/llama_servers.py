@@ -19,10 +19,11 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from dspark.app.serving.local_worker import free_port
-from dspark.bench.peer_servers import START_TIMEOUT_S, ChildServer, ComparedCapacity
+from dspark.bench.peer_servers import START_TIMEOUT_S, ComparedCapacity
 from dspark.bench.processes import RestartableProcess
 from dspark.bench.streamed_completions import Body, RequestFailed, call
 from dspark.errors import UserError
+from tests.benchmarks.spread_servers import SpreadServer
 
 NEVER = "\0"
 """A ready line that no process prints."""
@@ -175,7 +176,7 @@ def _words(option: str, text: str) -> list[str]:
         raise UserError(f"{option} {text!r}: {error}: write the options as for a shell") from None
 
 
-class PolledServer(ChildServer):
+class PolledServer(SpreadServer):
     """A server that takes `--port`, and is ready once its `/health` answers."""
 
     def __init__(self, name: str, command: Sequence[str], environment: Mapping[str, str] | None = None) -> None:

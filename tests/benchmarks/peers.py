@@ -51,6 +51,7 @@ from tests.benchmarks.far_side import FarSide, Spreading
 from tests.benchmarks.llama_servers import IK, LLAMA, LlamaServer, Peer
 from tests.benchmarks.peers_report import DEFAULTS, OWN, OWN_ALONE, OWN_LENT, OWN_PREDICTED, TUNED, result_of
 from tests.benchmarks.server_memory import MemoryRecord, MemoryRunner
+from tests.benchmarks.spread_servers import SpreadDsparkServer, SpreadServer
 
 INSTRUCTION_SETS = (
     "avx2",
@@ -145,7 +146,7 @@ class PeersOptions:
 def run(options: PeersOptions, log: Callable[[str], None]) -> dict[str, object]:
     """Run the benchmark, and return the result object. `peers_report` lists its keys."""
     own = {
-        alone: DsparkServer(name, options.target, speculative, options.capacity, options.serve_arguments)
+        alone: SpreadDsparkServer(name, options.target, speculative, options.capacity, options.serve_arguments)
         for alone, name, speculative in ((False, OWN, options.speculative), (True, OWN_ALONE, NO_DRAFTS))
     }
     if options.tune:
@@ -239,12 +240,12 @@ def _result(
     return {**_facts(options, peers), **served, **result_of(record, file_mib)}
 
 
-class _Borrower(DsparkServer):
+class _Borrower(SpreadDsparkServer):
     ROLE = "spark"
 
 
 def _add_layer_offload(
-    options: PeersOptions, servers: Sequence[ChildServer], plan: Mapping[BenchCase, list[BenchArm]]
+    options: PeersOptions, servers: Sequence[SpreadServer], plan: Mapping[BenchCase, list[BenchArm]]
 ) -> list[ChildServer]:
     """Give each server an RPC server. Add an arm with a lender to cases without drafts, and return its server."""
     if options.spreading is None:

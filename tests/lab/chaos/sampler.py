@@ -13,10 +13,10 @@ import psutil
 
 from dspark.bench.processes import ask_process, process_tree
 from dspark.process.memory.anonymous_memory import anonymous_kib
-from dspark.soak.memory import MemoryTable
 from tests.lab.chaos.cluster import Cluster
 from tests.lab.chaos.history import History
 from tests.lab.chaos.judge import GUESSES
+from tests.lab.chaos.memory_table import MemoryTable
 from tests.lab.chaos.pairs import DRAFT_MODEL
 from tests.support.endpoint_view import has_series, read_fault_counters
 from tests.support.process_status import process_state, rss_kib

@@ -6,11 +6,12 @@ from dataclasses import replace
 
 import pytest
 
-from dspark.soak.memory import MemoryRow, MemoryTable
+from dspark.soak.memory import MemoryRow
 from tests.lab.chaos.catalogue import DISTRIBUTION_PROMPT, DISTRIBUTION_TOKENS, Case, Lane, distribution_case
 from tests.lab.chaos.client import Answer
 from tests.lab.chaos.distribution import DistributionOutcome, check_distribution
 from tests.lab.chaos.judge import CHANGES, COUNTS, EXERCISED, Findings, Reference, judge
+from tests.lab.chaos.memory_table import MemoryTable
 from tests.lab.chaos.nemesis import Injected
 from tests.lab.chaos.run import record_thread_failures
 from tests.lab.chaos.schedule import Planned
