@@ -9,7 +9,6 @@ It times the default model at each thread count, and then a real server with and
 
 import os
 import platform
-import time
 from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
@@ -23,7 +22,7 @@ from dspark.app.serving import cores, default_pair, model_setup, process_setup
 from dspark.bench import model_runs
 from dspark.bench.isolation import CrashError, call_isolated, log_from_child
 from dspark.bench.model_checks import Findings, ModelFinding, check_model, judge_drafts, report_error
-from dspark.bench.report import Log, format_figures, repeat_for
+from dspark.bench.report import Log, format_figures, milliseconds, repeat_for
 from dspark.bench.serial_time import pass_logs
 from dspark.bench.served_drafts import ask_both_ways, serve, tabulate_gains
 from dspark.bench.streamed_completions import call
@@ -151,7 +150,7 @@ def _tabulate_speed_by_threads(engine: ModelEngine, seconds: float, log: Log) ->
     for _ in repeat_for(seconds):
         for threads in counts:
             model.use_threads(threads)
-            times_by_threads[threads].append([_seconds(workload) for workload in workloads])
+            times_by_threads[threads].append([milliseconds(workload) / 1000 for workload in workloads])
     rows: list[Sequence[object]] = [
         ["threads", "prefill, tokens/s", "decode, tokens/s", "time of 6 tokens / 1", "GB/s read"]
     ]
@@ -176,9 +175,3 @@ def _measure_drafts(model: model_runs.PreparedModel | None, seconds: float, log:
     greedy_arms = answers[0]  # temperature 0; its keys say whether drafts were used
     finding = judge_drafts(greedy_arms[False], greedy_arms[True], facts["engine"], facts["dtype"])
     return f"{engine_summary}\n\n{gains}\n\n{SERIAL_NOTE}", finding
-
-
-def _seconds(work: Callable[[], object]) -> float:
-    started_s = time.perf_counter()
-    work()
-    return time.perf_counter() - started_s

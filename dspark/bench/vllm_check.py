@@ -13,12 +13,12 @@ from contextlib import contextmanager, suppress
 from http.client import HTTPException
 
 import psutil
-from prometheus_client.parser import text_string_to_metric_families
 
 from dspark.app.doctor.checks import CannotCheckError, DoctorOutcome, DoctorVerdict, MismatchError
 from dspark.app.serving.local_worker import LocalWorker, free_port
 from dspark.bench import greedy_answers
 from dspark.bench.report import format_figures
+from dspark.bench.streamed_completions import read_metrics
 from dspark.process import http_client
 from dspark.process.children import child_processes
 from dspark.process.children.child import Child
@@ -60,11 +60,11 @@ def check_vllm(device: str, target: str, vllm_options: Sequence[str] = ()) -> Do
         worker.wait_ready()  # vLLM fails if the free GPU memory changes during its memory profiling
         with _serve(plugin_arguments, environment, MismatchError, "with the plugin") as url:
             print("waiting for the plugin to reach the worker")
-            _wait_until(lambda: _read_metric(url, "dspark:worker_up") > 0)
+            _wait_until(lambda: read_metrics(url, _HTTP_TIMEOUT_S).total("worker_up") > 0)
             greedy_answers.ask_greedily(url)  # compiles the kernels that verify drafts
             answers = time_answers(url, "with the plugin")
             plugin_comparison = greedy_answers.compare(reference, answers, "with the plugin")
-            accepted_count = _read_metric(url, "dspark:spec_decode_num_accepted_tokens_total")
+            accepted_count = read_metrics(url, _HTTP_TIMEOUT_S).total("spec_decode_num_accepted_tokens_total")
             if not accepted_count:
                 raise MismatchError("vLLM answers with the plugin, but has accepted none of the worker's drafts")
             psutil.Process(worker.pid).kill()
@@ -110,9 +110,3 @@ def _serve(arguments: Sequence[str], environment: dict[str, str], error: type[Ex
 def _wait_until(condition: Callable[[], bool]) -> None:
     while not condition():
         time.sleep(_POLL_INTERVAL_S)
-
-
-def _read_metric(url: str, name: str) -> float:
-    with http_client.request(f"{url}/metrics", timeout_s=_HTTP_TIMEOUT_S) as response:
-        families = text_string_to_metric_families(response.read().decode())
-    return sum(sample.value for family in families for sample in family.samples if sample.name == name)

@@ -35,19 +35,14 @@ class DraftedRounds:
     """Drives a drafter through made-up rounds. The texts consist of only a few `tokens`, so that they repeat."""
 
     def __init__(
-        self,
-        drafter: Drafter,
-        spec: DrafterSpec,
-        loading: LoadSettings,
-        tokens: Sequence[int] = (3, 4, 5),
-        seed: int = 0,
+        self, drafter: Drafter, spec: DrafterSpec, loading: LoadSettings, tokens: Sequence[int] = (3, 4, 5)
     ) -> None:
         self.drafter = drafter
         self._tap_width = spec.tap_width
         self._tokens = tokens
         self.sampler = sampler_for(drafter, spec.vocab_size, MAX_SUPPORT)
         self.slots = DraftSlots(drafter, loading.slots, loading.max_context)
-        self._random = np.random.default_rng(seed)
+        self._random = np.random.default_rng(0)
         self._anchors: dict[int, int] = {}
 
     def open(self, slot: int, prompt: int) -> None:
