@@ -5,6 +5,7 @@ from collections import Counter
 from dataclasses import replace
 from itertools import pairwise
 
+from dspark.models.saved import TRANSFER_BLOCK
 from dspark.startup.speculative import PromptLookupSettings
 from dspark_spark.engine.engine import Engine
 from dspark_spark.engine.runner import EngineRunner
@@ -110,6 +111,13 @@ class Server(Rig):
 
     def wrap_model(self, model):
         return model
+
+    def let_a_pass_last(self, pieces):
+        """Give the engine a clock that only passes and copies advance."""
+        run_stage, moved = self.engine.core.run_stage, self.inner.moved
+        self.engine.core.run_stage = lambda events, _: run_stage(
+            events, 1000 * (pieces * TRANSFER_BLOCK * len(moved) + sum(moved))
+        )
 
     def ask(self, prompt, **params):
         reader = super().ask(prompt, **({"max_tokens": 3} | params))

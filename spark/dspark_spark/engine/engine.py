@@ -368,7 +368,7 @@ class Engine:
                 self._finish(sequence, end, is_kv_valid=True)
         if self._tally.discards:
             self._report({})  # there may be no further step to count the drafts of cancelled requests
-        if not self.scheduler.ready():
+        if not self.scheduler.ready() or self._transfers.should_wait_for_disk(now_s):
             self._output.awaits_disk = self._transfers.awaits_disk
             self._output.awaits_encoder = self.scheduler.awaits_encoder() and not self._transfers.has_work
             return StepStage.ADMIT
@@ -486,11 +486,10 @@ class Engine:
             if not self.rounds.in_flight:  # a worker that wakes on this thread's core drafts before the send returns
                 self.stopwatch.split("send", "drafter", remaining_s)
         laps = self.stopwatch.end()
+        self._transfers.pass_s = laps.get("verify", 0.0)
         if batch.prefilling:
             self._prefill_tokens += sum(chunk for _, chunk in batch.prefilling)
             self._prefill_s += laps.get("verify", 0.0)
-        else:
-            self._transfers.pass_s = laps.get("verify", 0.0)
         is_typical = step.asked and not batch.prefilling and not self._tally.target_only["discarded"]
         if self.planner is not None and isinstance(self.link, DraftLink):  # a pool has leases to move in every step
             self._got_all_drafts = is_typical and not any(self._tally.target_only.values())

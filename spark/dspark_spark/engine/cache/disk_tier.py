@@ -94,6 +94,10 @@ class DiskTier:
         self._loads: deque[_Load] = deque()
         self._just_copied = False
 
+    @property
+    def is_loading(self) -> bool:
+        return bool(self._loads)
+
     def add_request(self, sequence: Sequence) -> None:
         """Start to load the request's hit, if any, and to store its text.
 

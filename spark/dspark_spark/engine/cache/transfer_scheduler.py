@@ -29,7 +29,8 @@ class TransferScheduler:
         list_ready: Callable[[], list[Sequence]],
     ) -> None:
         self.pass_s = 0.0
-        """The duration of the last forward pass without prefill. The engine sets it."""
+        """The duration of the last forward pass, which the engine sets. A prefill chunk counts too: beside a long
+        prompt, a hit would otherwise get one piece for each chunk, and take as long as its own prefill."""
         self._queue = queue
         self._disk_tier = disk_tier
         self._time_share = time_share
@@ -58,6 +59,11 @@ class TransferScheduler:
             has_time = True
         self._did_disk_tier_copy = has_time and self._disk_tier is not None and self._disk_tier.advance()
         return has_time and not self._did_disk_tier_copy
+
+    def should_wait_for_disk(self, now_s: float) -> bool:
+        """Return whether to spend the rest of the gap on a hit that is being read. No stream may wait for the disk."""
+        is_loading = self._disk_tier is not None and self._disk_tier.is_loading
+        return is_loading and now_s < self._deadline_s and not any(ready.decoding for ready in self._list_ready())
 
     def try_end_gap(self, now_s: float) -> bool:
         """End the gap unless there are both work and time for another piece. Return whether the step may go on."""

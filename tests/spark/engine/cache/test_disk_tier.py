@@ -386,6 +386,25 @@ def test_a_read_that_never_returns_is_a_miss(tmp_path, monkeypatch, rollback):
     assert hit(tmp_path, rollback=rollback) == 0
 
 
+def test_a_hit_beside_a_long_prefill_does_not_wait_for_a_chunk_for_each_piece(tmp_path, monkeypatch):
+    def read_late(*arguments, read=PrefixFiles.read):
+        late = Future()
+        read(*arguments).add_done_callback(lambda done: threading.Timer(0.02, late.set_result, [done.result()]).start())
+        return late
+
+    prompt = words(4000)
+    hit(tmp_path, prompt)
+    monkeypatch.setattr(PrefixFiles, "read", read_late)
+    with serving(tmp_path, transfer_time_share=0.5) as server:
+        server.let_a_pass_last(pieces=100)
+        long = server.ask(words(8000))
+        server.turns(1)
+        cached = server.ask(prompt, max_tokens=1)
+        server.finish(cached)
+        passes = len(server.inner.moved) - 1
+        assert (cached.last.cached_tokens, long.ids, passes) == (3984, [], 2)
+
+
 DYING = """
 import os, pathlib, signal, sys, numpy
 from dspark_spark.engine.cache import prefix_files

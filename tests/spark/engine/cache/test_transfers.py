@@ -53,13 +53,7 @@ def test_requests_that_pass_their_marks_together_copy_one_large_state_a_step():
 
 def test_quick_pieces_fill_half_a_step():
     server = Server(2, rollback=None, transfer_time_share=0.5)
-    core, step = server.engine.core, server.engine.core.run_stage
-
-    def timed(events, _):
-        """A pass takes as long as ten pieces."""
-        return step(events, 1000 * (10 * TRANSFER_BLOCK * len(server.inner.moved) + sum(server.inner.moved)))
-
-    core.run_stage = timed
+    server.let_a_pass_last(pieces=10)
     streaming(server)
     server.answer(words(4000))
     server.answer(words(100))
