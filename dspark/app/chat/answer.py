@@ -95,7 +95,7 @@ def verdict(baseline: ChatAnswer, speculative: ChatAnswer) -> str:
     if not (baseline.timing.tokens_per_s and speculative.timing.tokens_per_s):
         return "The text is the same, but it is too short to be timed."
     if not speculative.verified_drafts:
-        return "The text is the same, but no drafts were used: the server's log says why."
+        return "The text is the same, but no drafts were used: none were found, or they would not have saved time."
     speedup = speculative.timing.tokens_per_s / baseline.timing.tokens_per_s
     if speedup > _TIE_FACTOR:
         speed = f"{speedup:.2f} times as fast"

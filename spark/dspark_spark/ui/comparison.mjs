@@ -16,7 +16,7 @@ function describeVerdict([first, second], [withoutDrafts, withDrafts]) {
   const sameText = element("span", "same", "✓ The text is the same");
   const verdict = (className, text) => [element("b", className, text), sameText];
   if (![withoutDrafts, withDrafts].every(tokensPerSecond)) return verdict("", "The answer is too short to be timed");
-  if (!withDrafts.speculation?.verified) return verdict("", "No drafts were used: the server's log says why");
+  if (!withDrafts.speculation?.verified) return verdict("", "No drafts were used: none were found, or none saved time");
   const speedup = tokensPerSecond(withDrafts) / tokensPerSecond(withoutDrafts);
   const method = usedOnlyLookup(withDrafts.speculation) ? "with prompt lookup alone" : "with drafts";
   if (speedup > MIN_NOTABLE_SPEEDUP) return verdict("good", `${speedup.toFixed(2)} times as fast ${method}`);
