@@ -6,11 +6,11 @@ The fields (the frame's *control*) end with a descriptor for each body. Spec: SP
 from collections.abc import Sequence
 from dataclasses import dataclass
 from struct import unpack
-from typing import ClassVar, Final
+from typing import Annotated, ClassVar, Final
 
 from .buffers import Buffer
 from .checksums import BODY_CHECKSUM_BYTES, body_checksum
-from .fields import Field, Record, UInt, enum_field, fixed_bin
+from .fields import Record, UInt, fixed_bin
 from .limits import BODY_BYTES_MAX, CONTEXT_CHUNK_ROWS_MAX
 from .registry import DTYPE_BYTES, BodyKind, Checksum, Dtype
 
@@ -26,22 +26,13 @@ class BodyDescriptor(Record):
 
     kind: BodyKind
     dtype: Dtype
-    rows: int
-    entries: int
-    body_bytes: int
+    rows: Annotated[int, UInt(CONTEXT_CHUNK_ROWS_MAX)]
+    entries: Annotated[int, UInt(BODY_BYTES_MAX)]
+    body_bytes: Annotated[int, UInt(BODY_BYTES_MAX)]
     checksum_kind: Checksum
-    checksum: bytes
+    checksum: Annotated[bytes, fixed_bin(BODY_CHECKSUM_BYTES)]
 
     NAME: ClassVar[str] = "BODY"
-    LAYOUT: ClassVar[tuple[Field, ...]] = (
-        enum_field("kind", BodyKind),
-        enum_field("dtype", Dtype),
-        UInt("rows", CONTEXT_CHUNK_ROWS_MAX),
-        UInt("entries", BODY_BYTES_MAX),
-        UInt("body_bytes", BODY_BYTES_MAX),
-        enum_field("checksum_kind", Checksum),
-        fixed_bin("checksum", BODY_CHECKSUM_BYTES),
-    )
 
     @property
     def shape(self) -> tuple[BodyKind, Dtype, int, int, int]:

@@ -1,44 +1,48 @@
 """The field types of the wire protocol's messages, with the range checks that every message passes.
 
-A *record* is a message, or an element of a list in a message. It travels as a msgpack array, and its class lists the
-fields in that order in ``LAYOUT``. Each field is checked on construction, so an invalid record cannot exist, and no
-limit is exceeded when memory is sized from a field. ``values`` and ``from_values`` convert to and from the array. Spec:
-SPEC.md, section "Field kinds".
+A *record* is a message, or an element of a list in a message. It travels as a msgpack array of its attributes, in
+the order of their declaration. An attribute's annotation gives its range, as in ``Annotated[int, UInt(U32_MAX)]``.
+Each field is checked on construction, so an invalid record cannot exist, and no limit is exceeded when memory is sized
+from a field. ``values`` and ``from_values`` convert to and from the array. Spec: SPEC.md, section "Field kinds".
 """
 
+from abc import ABC, abstractmethod
+from annotationlib import get_annotations
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import IntEnum
-from typing import ClassVar, Protocol, Self, cast
+from typing import Annotated, ClassVar, Self, cast, get_origin
 
 from .canonical import Value
 from .errors import LocalProtocolError
-from .limits import TEXT_BYTES_MAX
+from .limits import TEXT_BYTES_MAX, U32_MAX, U64_MAX
 from .registry import ErrorCode
 
 
-class Field(Protocol):
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Field(ABC):
     """The type and the range of one field of a record."""
 
-    @property
-    def name(self) -> str:
-        """The record's attribute, which error messages also name."""
+    name: str = ""
+    """The record's attribute, which error messages also name. `Record` fills it in."""
 
+    @abstractmethod
     def problem(self, value: object) -> str:
         """Return what ``value`` must be if it is invalid, and otherwise an empty string."""
 
     def encode(self, value: object) -> Value:
         """Convert an attribute's value to its wire value."""
+        return cast("Value", value)
 
     def decode(self, value: Value) -> object:
         """Convert a wire value to the attribute's value. An invalid value is passed through, and fails ``problem``."""
+        return value
 
 
 @dataclass(frozen=True, slots=True)
-class UInt:
+class UInt(Field):
     """An unsigned integer in ``minimum..maximum``."""
 
-    name: str
     maximum: int
     minimum: int = 0
 
@@ -47,21 +51,14 @@ class UInt:
             return ""
         return f"must be an int (no subclass) in {self.minimum}..{self.maximum}"
 
-    def encode(self, value: object) -> Value:
-        return cast(int, value)
-
-    def decode(self, value: Value) -> object:
-        return value
-
 
 @dataclass(frozen=True, slots=True)
-class Choice:
+class Choice(Field):
     """A member of the enumeration ``members``.
 
     ``by_id`` maps wire values to members. It avoids the slow call of the enumeration while drafting.
     """
 
-    name: str
     members: type[IntEnum]
     by_id: Mapping[Value, IntEnum]
 
@@ -75,15 +72,10 @@ class Choice:
         return self.by_id.get(value, value) if type(value) is int else value
 
 
-def enum_field(name: str, members: type[IntEnum]) -> Choice:
-    return Choice(name, members, {int(member): member for member in members})
-
-
 @dataclass(frozen=True, slots=True)
-class Bin:
+class Bin(Field):
     """A byte string of ``minimum..maximum`` bytes."""
 
-    name: str
     maximum: int
     minimum: int
 
@@ -92,23 +84,16 @@ class Bin:
             return ""
         return f"must be {self.minimum}..{self.maximum} bytes"
 
-    def encode(self, value: object) -> Value:
-        return cast(bytes, value)
 
-    def decode(self, value: Value) -> object:
-        return value
-
-
-def fixed_bin(name: str, length: int) -> Bin:
+def fixed_bin(length: int) -> Bin:
     """Return a field that holds exactly ``length`` bytes."""
-    return Bin(name, length, length)
+    return Bin(length, length)
 
 
 @dataclass(frozen=True, slots=True)
-class Text:
+class Text(Field):
     """Printable ASCII of at most ``maximum`` bytes, for identities and field names."""
 
-    name: str
     maximum: int = TEXT_BYTES_MAX
 
     def problem(self, value: object) -> str:
@@ -116,24 +101,17 @@ class Text:
             return ""
         return f"must be at most {self.maximum} printable ASCII characters"
 
-    def encode(self, value: object) -> Value:
-        return cast(str, value)
-
-    def decode(self, value: Value) -> object:
-        return value
-
 
 @dataclass(frozen=True, slots=True)
-class UInts:
+class UInts(Field):
     """``minimum_count..maximum_count`` unsigned integers up to ``maximum``; a tuple in the record."""
 
-    name: str
     maximum: int
     maximum_count: int
     minimum_count: int = 0
 
     def problem(self, value: object) -> str:
-        item_field = UInt(self.name, self.maximum)
+        item_field = UInt(self.maximum)
         if (
             isinstance(value, tuple)
             and self.minimum_count <= len(value) <= self.maximum_count
@@ -149,6 +127,10 @@ class UInts:
         return tuple(value) if isinstance(value, list) else value
 
 
+U32 = Annotated[int, UInt(U32_MAX)]
+U64 = Annotated[int, UInt(U64_MAX)]
+
+
 class Record:
     """The base of a message, and of an element of a list in a message. It validates its fields on construction."""
 
@@ -156,6 +138,16 @@ class Record:
 
     NAME: ClassVar[str]
     LAYOUT: ClassVar[tuple[Field, ...]]
+    """The fields that travel: every attribute that is annotated with a `Field`, or is an enumeration."""
+
+    def __init_subclass__(cls) -> None:
+        layout: list[Field] = []
+        for name, annotation in get_annotations(cls).items():
+            if get_origin(annotation) is Annotated:
+                layout.append(replace(annotation.__metadata__[0], name=name))
+            elif isinstance(annotation, type) and issubclass(annotation, IntEnum):
+                layout.append(Choice(annotation, {int(member): member for member in annotation}, name=name))
+        cls.LAYOUT = tuple(layout)
 
     def __post_init__(self) -> None:
         for field in self.LAYOUT:
@@ -188,10 +180,9 @@ class Record:
 
 
 @dataclass(frozen=True, slots=True)
-class Records:
+class Records(Field):
     """A list of at most ``maximum_count`` nested records; a tuple in the record."""
 
-    name: str
     item: type[Record]
     maximum_count: int
     minimum_count: int = 0

@@ -7,11 +7,11 @@ identifies a process. No field is silently upgraded or downgraded, and every dea
 """
 
 from dataclasses import dataclass
-from typing import ClassVar, Final
+from typing import Annotated, ClassVar, Final
 
 from .canonical import encode_canonical
 from .errors import LocalProtocolError
-from .fields import Bin, Field, Record, Text, UInt, UInts, enum_field, fixed_bin
+from .fields import U32, U64, Bin, Record, Text, UInt, UInts, fixed_bin
 from .limits import (
     AUTH_BYTES_MAX,
     AUTH_NONCE_BYTES,
@@ -29,8 +29,6 @@ from .limits import (
     TAP_LAYERS_MAX,
     TAP_WIDTH_MAX,
     U16_MAX,
-    U32_MAX,
-    U64_MAX,
     VOCAB_MAX,
     WIRE_VERSIONS_MAX,
 )
@@ -52,16 +50,18 @@ from .registry import (
 
 HASH_BYTES: Final = 32
 
-CAPACITIES: Final = (
-    UInt("max_slots", SLOTS_MAX, 1),
-    UInt("max_depth", DEPTH_MAX, 1),
-    UInt("max_support", SUPPORT_MAX, 1),
-    UInt("max_in_flight", IN_FLIGHT_MAX, IN_FLIGHT_MIN),
-    UInt("context_credit_rows", CONTEXT_CREDIT_ROWS_MAX, 1),
-    UInt("heartbeat_ms", DEADLINE_MS_MAX, DEADLINE_MS_MIN),
-    UInt("step_deadline_ms", DEADLINE_MS_MAX, DEADLINE_MS_MIN),
-)
-"""The negotiated limits, each as (name, maximum, minimum). *Support* is the top-k of a draft distribution."""
+
+class Capacity(UInt):
+    """A limit that the two sides negotiate. *Support* is the top-k of a draft distribution."""
+
+
+_Hash = Annotated[bytes, fixed_bin(HASH_BYTES)]
+_MaxSlots = Annotated[int, Capacity(SLOTS_MAX, 1)]
+_MaxDepth = Annotated[int, Capacity(DEPTH_MAX, 1)]
+_MaxSupport = Annotated[int, Capacity(SUPPORT_MAX, 1)]
+_MaxInFlight = Annotated[int, Capacity(IN_FLIGHT_MAX, IN_FLIGHT_MIN)]
+_CreditRows = Annotated[int, Capacity(CONTEXT_CREDIT_ROWS_MAX, 1)]
+_Milliseconds = Annotated[int, Capacity(DEADLINE_MS_MAX, DEADLINE_MS_MIN)]
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,40 +77,23 @@ class Compatibility(Record):
     - The fields from ``semantic_id`` to ``precision`` name the sampling arithmetic, and have one value each so far.
     """
 
-    vocab_size: int
-    token_map_hash: bytes
-    draft_identity: str
-    target_identity: str
-    tokenizer_hash: bytes
-    tap_layers: tuple[int, ...]
+    vocab_size: Annotated[int, UInt(VOCAB_MAX, 1)]
+    token_map_hash: _Hash
+    draft_identity: Annotated[str, Text()]
+    target_identity: Annotated[str, Text()]
+    tokenizer_hash: _Hash
+    tap_layers: Annotated[tuple[int, ...], UInts(U16_MAX, TAP_LAYERS_MAX)]
     tap_dtype: Dtype
-    tap_width: int
+    tap_width: Annotated[int, UInt(TAP_WIDTH_MAX)]
     draft_layout: DraftLayout = DraftLayout.NATIVE
     semantic_id: SemanticId = SemanticId.DYADIC24_STANDARD_V1
     verifier_id: VerifierId = VerifierId.TARGET60_STANDARD_V1
     rng_abi: RngAbi = RngAbi.PHILOX4X32_10_DSPARK1
     precision: Precision = Precision.FP64_LARGEST_REMAINDER
-    lanes: int = LANES_ALL
-    wire_major: int = MAJOR
+    lanes: Annotated[int, UInt(LANES_ALL, 1)] = LANES_ALL
+    wire_major: Annotated[int, UInt(U16_MAX)] = MAJOR
 
     NAME: ClassVar[str] = "COMPATIBILITY"
-    LAYOUT: ClassVar[tuple[Field, ...]] = (
-        UInt("vocab_size", VOCAB_MAX, 1),
-        fixed_bin("token_map_hash", HASH_BYTES),
-        Text("draft_identity"),
-        Text("target_identity"),
-        fixed_bin("tokenizer_hash", HASH_BYTES),
-        UInts("tap_layers", U16_MAX, TAP_LAYERS_MAX),
-        enum_field("tap_dtype", Dtype),
-        UInt("tap_width", TAP_WIDTH_MAX),
-        enum_field("draft_layout", DraftLayout),
-        enum_field("semantic_id", SemanticId),
-        enum_field("verifier_id", VerifierId),
-        enum_field("rng_abi", RngAbi),
-        enum_field("precision", Precision),
-        UInt("lanes", LANES_ALL, 1),
-        UInt("wire_major", U16_MAX),
-    )
 
     def __post_init__(self) -> None:
         Record.__post_init__(self)
@@ -157,37 +140,27 @@ class Hello(Message):
     ``auth`` is empty, or the verifier's nonce (32 bytes), followed by its proof (32 bytes) after a CHALLENGE.
     """
 
-    wire_versions: tuple[int, ...]
-    compat_hash: bytes
-    compat: bytes
-    epoch: int
-    serial: int
-    max_slots: int
-    max_depth: int
-    max_support: int
-    max_in_flight: int
-    context_credit_rows: int
-    heartbeat_ms: int
-    step_deadline_ms: int
-    checksums: int
-    reply_bytes: int
-    capabilities: int
-    auth: bytes
+    wire_versions: Annotated[tuple[int, ...], UInts(U16_MAX, WIRE_VERSIONS_MAX, 1)]
+    compat_hash: _Hash
+    compat: Annotated[bytes, Bin(COMPAT_BYTES_MAX, 1)]
+    epoch: U64
+    serial: U32
+    max_slots: _MaxSlots
+    max_depth: _MaxDepth
+    max_support: _MaxSupport
+    max_in_flight: _MaxInFlight
+    context_credit_rows: _CreditRows
+    heartbeat_ms: _Milliseconds
+    step_deadline_ms: _Milliseconds
+    checksums: Annotated[int, UInt(U16_MAX, 1)]
+    reply_bytes: U32
+    capabilities: U64
+    auth: Annotated[bytes, Bin(AUTH_BYTES_MAX, 0)]
 
-    NAME: ClassVar[str] = "HELLO"
     TYPE: ClassVar[MessageType] = MessageType.HELLO
-    LAYOUT: ClassVar[tuple[Field, ...]] = (
-        UInts("wire_versions", U16_MAX, WIRE_VERSIONS_MAX, 1),
-        fixed_bin("compat_hash", HASH_BYTES),
-        Bin("compat", COMPAT_BYTES_MAX, 1),
-        UInt("epoch", U64_MAX),
-        UInt("serial", U32_MAX),
-        *CAPACITIES,
-        UInt("checksums", U16_MAX, 1),
-        UInt("reply_bytes", U32_MAX),
-        UInt("capabilities", U64_MAX),
-        Bin("auth", AUTH_BYTES_MAX, 0),
-    )
+
+
+CAPACITIES: Final = tuple(field for field in Hello.LAYOUT if isinstance(field, Capacity))
 
 
 @dataclass(frozen=True, slots=True)
@@ -198,80 +171,49 @@ class Accept(Message):
     empty, or the drafter's proof (32 bytes).
     """
 
-    wire_version: int
-    compat_hash: bytes
-    epoch: int
-    verifier_epoch: int
-    serial: int
-    max_slots: int
-    max_depth: int
-    max_support: int
-    max_in_flight: int
-    context_credit_rows: int
-    heartbeat_ms: int
-    step_deadline_ms: int
+    wire_version: Annotated[int, UInt(U16_MAX)]
+    compat_hash: _Hash
+    epoch: U64
+    verifier_epoch: U64
+    serial: U32
+    max_slots: _MaxSlots
+    max_depth: _MaxDepth
+    max_support: _MaxSupport
+    max_in_flight: _MaxInFlight
+    context_credit_rows: _CreditRows
+    heartbeat_ms: _Milliseconds
+    step_deadline_ms: _Milliseconds
     checksum_kind: Checksum
-    tap_row_bytes: int
-    reply_bytes: int
-    capabilities: int
-    auth: bytes = b""
+    tap_row_bytes: U32
+    reply_bytes: U32
+    capabilities: U64
+    auth: Annotated[bytes, Bin(AUTH_PROOF_BYTES, 0)] = b""
 
-    NAME: ClassVar[str] = "ACCEPT"
     TYPE: ClassVar[MessageType] = MessageType.ACCEPT
-    LAYOUT: ClassVar[tuple[Field, ...]] = (
-        UInt("wire_version", U16_MAX),
-        fixed_bin("compat_hash", HASH_BYTES),
-        UInt("epoch", U64_MAX),
-        UInt("verifier_epoch", U64_MAX),
-        UInt("serial", U32_MAX),
-        *CAPACITIES,
-        enum_field("checksum_kind", Checksum),
-        UInt("tap_row_bytes", U32_MAX),
-        UInt("reply_bytes", U32_MAX),
-        UInt("capabilities", U64_MAX),
-        Bin("auth", AUTH_PROOF_BYTES, 0),
-    )
 
 
 @dataclass(frozen=True, slots=True)
 class Reject(Message):
     """The drafter's refusal of a HELLO. ``field`` and the two values describe the first difference."""
 
-    epoch: int
-    verifier_epoch: int
-    serial: int
+    epoch: U64
+    verifier_epoch: U64
+    serial: U32
     code: ErrorCode
-    field: str
-    drafter_value: str
-    verifier_value: str
+    field: Annotated[str, Text()]
+    drafter_value: Annotated[str, Text()]
+    verifier_value: Annotated[str, Text()]
 
-    NAME: ClassVar[str] = "REJECT"
     TYPE: ClassVar[MessageType] = MessageType.REJECT
-    LAYOUT: ClassVar[tuple[Field, ...]] = (
-        UInt("epoch", U64_MAX),
-        UInt("verifier_epoch", U64_MAX),
-        UInt("serial", U32_MAX),
-        enum_field("code", ErrorCode),
-        Text("field"),
-        Text("drafter_value"),
-        Text("verifier_value"),
-    )
 
 
 @dataclass(frozen=True, slots=True)
 class Challenge(Message):
     """The drafter's request to prove the shared secret for the echoed HELLO. ``nonce`` is valid for one proof."""
 
-    epoch: int
-    verifier_epoch: int
-    serial: int
-    nonce: bytes
+    epoch: U64
+    verifier_epoch: U64
+    serial: U32
+    nonce: Annotated[bytes, fixed_bin(AUTH_NONCE_BYTES)]
 
-    NAME: ClassVar[str] = "CHALLENGE"
     TYPE: ClassVar[MessageType] = MessageType.CHALLENGE
-    LAYOUT: ClassVar[tuple[Field, ...]] = (
-        UInt("epoch", U64_MAX),
-        UInt("verifier_epoch", U64_MAX),
-        UInt("serial", U32_MAX),
-        fixed_bin("nonce", AUTH_NONCE_BYTES),
-    )

@@ -10,14 +10,14 @@ values travel only in fixed-size *bodies*, so a reply's length never depends on 
 """
 
 from dataclasses import dataclass, field
-from typing import ClassVar, Final
+from typing import Annotated, ClassVar, Final
 
 from .bodies import BodyDescriptor
 from .buffers import Buffer
 from .checksums import BODY_CHECKSUM_BYTES
 from .digest import DIGEST_BYTES, EMPTY_DIGEST
 from .errors import LocalProtocolError
-from .fields import Field, Record, Records, Text, UInt, enum_field, fixed_bin
+from .fields import U32, U64, Record, Records, Text, UInt, fixed_bin
 from .limits import (
     BODY_COUNT_MAX,
     CONTEXT_CHUNK_ROWS_MAX,
@@ -34,16 +34,14 @@ from .limits import (
     STEP_ITEMS_MAX,
     SUPPORT_MAX,
     U8_MAX,
-    U32_MAX,
-    U64_MAX,
     VOCAB_MAX,
 )
 from .registry import Cause, ErrorCode, Lane, MessageType, Representation, Scope, SupportPolicy
 
-_SESSION: Final = UInt("session", U64_MAX)
-_EPOCH: Final = UInt("epoch", U64_MAX)
-_DIGEST: Final = fixed_bin("prefix_digest", DIGEST_BYTES)
-_CAUSE: Final = enum_field("cause", Cause)
+_Position = Annotated[int, UInt(POSITION_MAX)]
+_Token = Annotated[int, UInt(VOCAB_MAX)]
+_Digest = Annotated[bytes, fixed_bin(DIGEST_BYTES)]
+_Bodies = Annotated[tuple[BodyDescriptor, ...], Records(BodyDescriptor, BODY_COUNT_MAX)]
 STATUS_OK: Final = 0
 
 
@@ -54,8 +52,9 @@ class Message(Record):
 
     TYPE: ClassVar[MessageType]
 
-
-_BODIES: Final = Records("bodies", BodyDescriptor, BODY_COUNT_MAX)
+    def __init_subclass__(cls) -> None:
+        super().__init_subclass__()
+        cls.NAME = cls.TYPE.name
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,52 +66,31 @@ class Open(Message):
     ``*_version`` fields name the verifier's logits processors, grammar and stop rules (SPEC.md 7.1).
     """
 
-    session: int
-    seed: int
-    draft_temperature_micro: int
+    session: U64
+    seed: U64
+    draft_temperature_micro: Annotated[int, UInt(DRAFT_TEMPERATURE_MICRO_MAX)]
     support: SupportPolicy
     lane: Lane
-    choice: int
-    context_start: int
-    start_digest: bytes
-    processor_version: int
-    grammar_version: int
-    stop_version: int
+    choice: Annotated[int, UInt(U8_MAX)]
+    context_start: _Position
+    start_digest: _Digest
+    processor_version: U32
+    grammar_version: U32
+    stop_version: U32
 
-    NAME: ClassVar[str] = "OPEN"
     TYPE: ClassVar[MessageType] = MessageType.OPEN
-    LAYOUT: ClassVar[tuple[Field, ...]] = (
-        _SESSION,
-        UInt("seed", U64_MAX),
-        UInt("draft_temperature_micro", DRAFT_TEMPERATURE_MICRO_MAX),
-        enum_field("support", SupportPolicy),
-        enum_field("lane", Lane),
-        UInt("choice", U8_MAX),
-        UInt("context_start", POSITION_MAX),
-        fixed_bin("start_digest", DIGEST_BYTES),
-        UInt("processor_version", U32_MAX),
-        UInt("grammar_version", U32_MAX),
-        UInt("stop_version", U32_MAX),
-    )
 
 
 @dataclass(frozen=True, slots=True)
 class Context(Message):
     """Appends ``rows`` positions from ``first_position`` on to a slot's context: their taps, token ids, or both."""
 
-    session: int
-    first_position: int
-    rows: int
-    bodies: tuple[BodyDescriptor, ...]
+    session: U64
+    first_position: _Position
+    rows: Annotated[int, UInt(CONTEXT_CHUNK_ROWS_MAX, 1)]
+    bodies: _Bodies
 
-    NAME: ClassVar[str] = "CONTEXT"
     TYPE: ClassVar[MessageType] = MessageType.CONTEXT
-    LAYOUT: ClassVar[tuple[Field, ...]] = (
-        _SESSION,
-        UInt("first_position", POSITION_MAX),
-        UInt("rows", CONTEXT_CHUNK_ROWS_MAX, 1),
-        _BODIES,
-    )
 
 
 @dataclass(frozen=True, slots=True)
@@ -127,40 +105,24 @@ class StepItem(Record):
     correction or bonus token that follows them.
     """
 
-    session: int
-    slot: int
-    generation: int
-    round: int
-    anchor_token: int
-    anchor_position: int
-    prefix_digest: bytes
-    depth: int
+    session: U64
+    slot: Annotated[int, UInt(SLOTS_MAX - 1)]
+    generation: Annotated[int, UInt(GENERATION_MAX)]
+    round: Annotated[int, UInt(ROUND_MAX)]
+    anchor_token: _Token
+    anchor_position: _Position
+    prefix_digest: _Digest
+    depth: Annotated[int, UInt(DEPTH_MAX, 1)]
     lane: Lane
-    context_version: int = 0
-    accepted_count: int = NO_COMMIT
-    commit_token: int = 0
-    tap_first: int = 0
-    tap_rows: int = 0
+    context_version: U32 = 0
+    accepted_count: Annotated[int, UInt(NO_COMMIT)] = NO_COMMIT
+    commit_token: _Token = 0
+    tap_first: _Position = 0
+    tap_rows: Annotated[int, UInt(CONTEXT_CHUNK_ROWS_MAX)] = 0
     taps: Buffer = field(default=b"", compare=False, repr=False)
     token_ids: Buffer = field(default=b"", compare=False, repr=False)
 
     NAME: ClassVar[str] = "STEP"
-    LAYOUT: ClassVar[tuple[Field, ...]] = (
-        _SESSION,
-        UInt("slot", SLOTS_MAX - 1),
-        UInt("generation", GENERATION_MAX),
-        UInt("round", ROUND_MAX),
-        UInt("anchor_token", VOCAB_MAX),
-        UInt("anchor_position", POSITION_MAX),
-        _DIGEST,
-        UInt("depth", DEPTH_MAX, 1),
-        enum_field("lane", Lane),
-        UInt("context_version", U32_MAX),
-        UInt("accepted_count", NO_COMMIT),
-        UInt("commit_token", VOCAB_MAX),
-        UInt("tap_first", POSITION_MAX),
-        UInt("tap_rows", CONTEXT_CHUNK_ROWS_MAX),
-    )
 
     def with_taps(self, taps: Buffer) -> StepItem:
         """Return a copy with these tap rows, and without token ids."""
@@ -180,12 +142,10 @@ class StepItem(Record):
 class Step(Message):
     """Draft requests, batched. ``bodies`` are the TAPS, TOKENS or both of each item with rows, in item order."""
 
-    items: tuple[StepItem, ...]
-    bodies: tuple[BodyDescriptor, ...]
+    items: Annotated[tuple[StepItem, ...], Records(StepItem, STEP_ITEMS_MAX, 1)]
+    bodies: _Bodies
 
-    NAME: ClassVar[str] = "STEP"
     TYPE: ClassVar[MessageType] = MessageType.STEP
-    LAYOUT: ClassVar[tuple[Field, ...]] = (Records("items", StepItem, STEP_ITEMS_MAX, 1), _BODIES)
 
     def check_relations(self) -> None:
         """Require that no slot has two items."""
@@ -200,27 +160,16 @@ class Row(Message):
     The bodies are RECORDS, IDS and Q, as `rows` describes. Dense rows (``support`` 0) have no IDS.
     """
 
-    session: int
-    epoch: int
-    first_row: int
-    row_count: int
-    depth: int
-    support: int
+    session: U64
+    epoch: U64
+    first_row: Annotated[int, UInt(DEPTH_MAX - 1)]
+    row_count: Annotated[int, UInt(DEPTH_MAX, 1)]
+    depth: Annotated[int, UInt(DEPTH_MAX, 1)]
+    support: Annotated[int, UInt(SUPPORT_MAX)]
     representation: Representation
-    bodies: tuple[BodyDescriptor, ...]
+    bodies: _Bodies
 
-    NAME: ClassVar[str] = "ROW"
     TYPE: ClassVar[MessageType] = MessageType.ROW
-    LAYOUT: ClassVar[tuple[Field, ...]] = (
-        _SESSION,
-        _EPOCH,
-        UInt("first_row", DEPTH_MAX - 1),
-        UInt("row_count", DEPTH_MAX, 1),
-        UInt("depth", DEPTH_MAX, 1),
-        UInt("support", SUPPORT_MAX),
-        enum_field("representation", Representation),
-        _BODIES,
-    )
 
 
 @dataclass(frozen=True, slots=True)
@@ -230,31 +179,18 @@ class Completion(Message):
     ``draft_us`` is the worker's own time for the round in microseconds, without the link's. It is only informative.
     """
 
-    session: int
-    epoch: int
-    anchor_position: int
-    context_version: int
-    prefix_digest: bytes
-    status: int
-    row_count: int
-    reply_bytes: int
-    reply_checksum: bytes
-    draft_us: int = 0
+    session: U64
+    epoch: U64
+    anchor_position: _Position
+    context_version: U32
+    prefix_digest: _Digest
+    status: Annotated[int, UInt(U8_MAX)]
+    row_count: Annotated[int, UInt(DEPTH_MAX)]
+    reply_bytes: U32
+    reply_checksum: Annotated[bytes, fixed_bin(BODY_CHECKSUM_BYTES)]
+    draft_us: U32 = 0
 
-    NAME: ClassVar[str] = "COMPLETION"
     TYPE: ClassVar[MessageType] = MessageType.COMPLETION
-    LAYOUT: ClassVar[tuple[Field, ...]] = (
-        _SESSION,
-        _EPOCH,
-        UInt("anchor_position", POSITION_MAX),
-        UInt("context_version", U32_MAX),
-        _DIGEST,
-        UInt("status", U8_MAX),
-        UInt("row_count", DEPTH_MAX),
-        UInt("reply_bytes", U32_MAX),
-        fixed_bin("reply_checksum", BODY_CHECKSUM_BYTES),
-        UInt("draft_us", U32_MAX),
-    )
 
 
 @dataclass(frozen=True, slots=True)
@@ -264,107 +200,77 @@ class Commit(Message):
     ``token`` is the correction or bonus token at ``position``. ``prefix_digest`` covers all positions before it.
     """
 
-    session: int
-    accepted_count: int
-    token: int
-    position: int
-    prefix_digest: bytes
+    session: U64
+    accepted_count: Annotated[int, UInt(DEPTH_MAX)]
+    token: _Token
+    position: _Position
+    prefix_digest: _Digest
 
-    NAME: ClassVar[str] = "COMMIT"
     TYPE: ClassVar[MessageType] = MessageType.COMMIT
-    LAYOUT: ClassVar[tuple[Field, ...]] = (
-        _SESSION,
-        UInt("accepted_count", DEPTH_MAX),
-        UInt("token", VOCAB_MAX),
-        UInt("position", POSITION_MAX),
-        _DIGEST,
-    )
 
 
 @dataclass(frozen=True, slots=True)
 class Reset(Message):
     """Discards the slot's state, and starts the generation in the frame's key with an empty context."""
 
-    session: int
+    session: U64
     cause: Cause
-    context_start: int = 0
-    start_digest: bytes = EMPTY_DIGEST
+    context_start: _Position = 0
+    start_digest: _Digest = EMPTY_DIGEST
 
-    NAME: ClassVar[str] = "RESET"
     TYPE: ClassVar[MessageType] = MessageType.RESET
-    LAYOUT: ClassVar[tuple[Field, ...]] = (
-        _SESSION,
-        _CAUSE,
-        UInt("context_start", POSITION_MAX),
-        fixed_bin("start_digest", DIGEST_BYTES),
-    )
 
 
 @dataclass(frozen=True, slots=True)
 class Cancel(Message):
     """Ends a generation as RESET does, but the slot stays dormant until a RESET follows."""
 
-    session: int
+    session: U64
     cause: Cause
 
-    NAME: ClassVar[str] = "CANCEL"
     TYPE: ClassVar[MessageType] = MessageType.CANCEL
-    LAYOUT: ClassVar[tuple[Field, ...]] = (_SESSION, _CAUSE)
 
 
 @dataclass(frozen=True, slots=True)
 class Close(Message):
     """Ends the session, and frees its slot."""
 
-    session: int
+    session: U64
     cause: Cause
 
-    NAME: ClassVar[str] = "CLOSE"
     TYPE: ClassVar[MessageType] = MessageType.CLOSE
-    LAYOUT: ClassVar[tuple[Field, ...]] = (_SESSION, _CAUSE)
 
 
 @dataclass(frozen=True, slots=True)
 class Ping(Message):
     """A heartbeat, which the peer answers with a PONG of the same ``nonce``. ``epoch`` is the sender's epoch."""
 
-    epoch: int
-    nonce: int
+    epoch: U64
+    nonce: U64
 
-    NAME: ClassVar[str] = "PING"
     TYPE: ClassVar[MessageType] = MessageType.PING
-    LAYOUT: ClassVar[tuple[Field, ...]] = (_EPOCH, UInt("nonce", U64_MAX))
 
 
 @dataclass(frozen=True, slots=True)
 class Pong(Message):
     """Answer to PING, or with nonce 0 a credit update. ``credit_limit`` counts context rows since ACCEPT."""
 
-    epoch: int
-    nonce: int
-    load_permille: int
-    credit_limit: int
+    epoch: U64
+    nonce: U64
+    load_permille: Annotated[int, UInt(1000)]
+    credit_limit: U64
 
-    NAME: ClassVar[str] = "PONG"
     TYPE: ClassVar[MessageType] = MessageType.PONG
-    LAYOUT: ClassVar[tuple[Field, ...]] = (
-        _EPOCH,
-        UInt("nonce", U64_MAX),
-        UInt("load_permille", 1000),
-        UInt("credit_limit", U64_MAX),
-    )
 
 
 @dataclass(frozen=True, slots=True)
 class Drain(Message):
     """Announces that the worker accepts no new session, and will exit within ``deadline_ms``."""
 
-    epoch: int
-    deadline_ms: int
+    epoch: U64
+    deadline_ms: Annotated[int, UInt(DEADLINE_MS_MAX, DEADLINE_MS_MIN)]
 
-    NAME: ClassVar[str] = "DRAIN"
     TYPE: ClassVar[MessageType] = MessageType.DRAIN
-    LAYOUT: ClassVar[tuple[Field, ...]] = (_EPOCH, UInt("deadline_ms", DEADLINE_MS_MAX, DEADLINE_MS_MIN))
 
 
 @dataclass(frozen=True, slots=True)
@@ -376,17 +282,10 @@ class ErrorMessage(Message):
 
     code: ErrorCode
     scope: Scope
-    session: int
-    where: str
+    session: U64
+    where: Annotated[str, Text()]
 
-    NAME: ClassVar[str] = "ERROR"
     TYPE: ClassVar[MessageType] = MessageType.ERROR
-    LAYOUT: ClassVar[tuple[Field, ...]] = (
-        enum_field("code", ErrorCode),
-        enum_field("scope", Scope),
-        _SESSION,
-        Text("where"),
-    )
 
 
 @dataclass(frozen=True, slots=True)
@@ -394,10 +293,9 @@ class StatsCounter(Record):
     """How often the worker dropped or refused for ``code``."""
 
     code: ErrorCode
-    count: int
+    count: U64
 
     NAME: ClassVar[str] = "STATS.counter"
-    LAYOUT: ClassVar[tuple[Field, ...]] = (enum_field("code", ErrorCode), UInt("count", U64_MAX))
 
 
 @dataclass(frozen=True, slots=True)
@@ -407,22 +305,12 @@ class Stats(Message):
     A request has ``is_report`` 0, and no counts.
     """
 
-    epoch: int
-    is_report: int = 0
-    slots_open: int = 0
-    rounds_unresolved: int = 0
-    replies_cached: int = 0
-    credit_outstanding_rows: int = 0
-    counters: tuple[StatsCounter, ...] = ()
+    epoch: U64
+    is_report: Annotated[int, UInt(1)] = 0
+    slots_open: Annotated[int, UInt(SLOTS_MAX)] = 0
+    rounds_unresolved: Annotated[int, UInt(SLOTS_MAX)] = 0
+    replies_cached: Annotated[int, UInt(SLOTS_MAX)] = 0
+    credit_outstanding_rows: U64 = 0
+    counters: Annotated[tuple[StatsCounter, ...], Records(StatsCounter, STATS_COUNTERS_MAX)] = ()
 
-    NAME: ClassVar[str] = "STATS"
     TYPE: ClassVar[MessageType] = MessageType.STATS
-    LAYOUT: ClassVar[tuple[Field, ...]] = (
-        _EPOCH,
-        UInt("is_report", 1),
-        UInt("slots_open", SLOTS_MAX),
-        UInt("rounds_unresolved", SLOTS_MAX),
-        UInt("replies_cached", SLOTS_MAX),
-        UInt("credit_outstanding_rows", U64_MAX),
-        Records("counters", StatsCounter, STATS_COUNTERS_MAX),
-    )

@@ -24,6 +24,7 @@ ALLOWED = {
     "xxhash",
 }
 ALSO_ALLOWED = {
+    "fields.py": {"abc", "annotationlib"},
     "memory.py": {"ctypes"},  # for the address of a buffer
     "__init__.py": {"importlib"},  # for imports on demand
 }

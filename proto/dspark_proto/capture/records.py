@@ -14,13 +14,13 @@ A length is checked against its limit before anything is read. Content is never 
 from dataclasses import dataclass, field
 from enum import IntEnum
 from struct import Struct
-from typing import ClassVar, Final
+from typing import Annotated, ClassVar, Final
 
 from ..buffers import Buffer
 from ..canonical import decode_canonical, encode_canonical
 from ..checksums import crc32c
 from ..errors import ProtocolError
-from ..fields import Field, Record, Text, UInt
+from ..fields import U64, Record, Text
 from ..limits import CONTROL_BYTES_MAX, FRAME_BYTES_MAX, U32_MAX, U64_MAX
 
 MAGIC: Final = b"DSPCAP\x1a\n"
@@ -66,20 +66,13 @@ class TransportKind(IntEnum):
 class Description(Record):
     """Who recorded what, and by which clock; texts are printable ASCII of at most 96 bytes."""
 
-    clock: str = "monotonic"
-    start_unix_ns: int = 0
-    roles: str = "verifier,drafter"
-    tool: str = "dspark"
-    comment: str = ""
+    clock: Annotated[str, Text()] = "monotonic"
+    start_unix_ns: U64 = 0
+    roles: Annotated[str, Text()] = "verifier,drafter"
+    tool: Annotated[str, Text()] = "dspark"
+    comment: Annotated[str, Text()] = ""
 
     NAME: ClassVar[str] = "DESCRIPTION"
-    LAYOUT: ClassVar[tuple[Field, ...]] = (
-        Text("clock"),
-        UInt("start_unix_ns", U64_MAX),
-        Text("roles"),
-        Text("tool"),
-        Text("comment"),
-    )
 
 
 @dataclass(frozen=True, slots=True)
