@@ -18,8 +18,10 @@ import typer
 from dspark.app.options.common import Json
 
 if TYPE_CHECKING:
-    from dspark_proto.capture import Entry, Fault, Report, TransportKind
-    from dspark_proto.codec_pipe import Judgement
+    from dspark_proto.capture.middle import Fault
+    from dspark_proto.capture.records import Entry, TransportKind
+    from dspark_proto.capture.replay import Report
+    from dspark_proto.codec_pipe.runner import Judgement
     from dspark_proto.transports import ClientTransport, ServerTransport
 
 # The exit codes, which repeat `dspark_proto.conformance.ExitCode` so that the harness need not be imported.
@@ -42,8 +44,9 @@ def explain(
     checks: AllChecks = False,
 ) -> None:
     """Say in plain English what a frame or a capture holds, and which requirement a fault breaks."""
-    from dspark_proto.capture import CaptureError, CaptureReader, explain_capture, explain_frame
-    from dspark_proto.capture.records import MAGIC
+    from dspark_proto.capture.explain import explain_capture, explain_frame
+    from dspark_proto.capture.reader import CaptureReader
+    from dspark_proto.capture.records import MAGIC, CaptureError
 
     path = Path(source)
     try:
@@ -75,7 +78,9 @@ def replay(
     as_json: Json = False,
 ) -> None:
     """Send the verifier's side of a capture again, and compare the answers with the captured ones."""
-    from dspark_proto.capture import CaptureError, connection_entries, read_frames
+    from dspark_proto.capture.reader import read_frames
+    from dspark_proto.capture.records import CaptureError
+    from dspark_proto.capture.replay import connection_entries
 
     try:
         entries = connection_entries(read_frames(file), connection)
@@ -102,7 +107,9 @@ def capture(
     ] = 0,
 ) -> None:
     """Stand between a verifier and a drafter: pass frames, record them, and inject faults by rule."""
-    from dspark_proto.capture import CaptureWriter, FaultProxy, RuleError, parse_rule
+    from dspark_proto.capture.faults import RuleError, parse_rule
+    from dspark_proto.capture.middle import FaultProxy
+    from dspark_proto.capture.writer import CaptureWriter
 
     try:
         rules = [parse_rule(text) for text in rule or ()]
@@ -138,7 +145,8 @@ def codec(
     as_json: Json = False,
 ) -> None:
     """Test a codec in any language against the golden vectors, over its stdin and stdout."""
-    from dspark_proto.codec_pipe import run_vectors, vectors_directory
+    from dspark_proto.codec_pipe.golden import vectors_directory
+    from dspark_proto.codec_pipe.runner import run_vectors
 
     if not command.strip():
         _exit_with_error("give the command that starts your codec", USAGE)
@@ -205,7 +213,7 @@ def _listen(endpoint: str) -> ServerTransport:
 
 def _transport_kind(endpoint: str) -> TransportKind:
     """Return the transport kind to record in a capture for this address."""
-    from dspark_proto.capture import TransportKind
+    from dspark_proto.capture.records import TransportKind
 
     stream_schemes = dict.fromkeys(("plain+tcp", "plain+ipc", "tls+tcp"), TransportKind.TCP)
     kind_by_scheme = stream_schemes | {"ucx": TransportKind.UCX}
@@ -214,7 +222,8 @@ def _transport_kind(endpoint: str) -> TransportKind:
 
 def _replay(entries: list[Entry], to: str, timeout_ms: int, same_rows: bool) -> Report:
     """Replay against ``to``, or in memory when it is empty."""
-    from dspark_proto.capture import LiveDrafter, OwnDrafter, replay
+    from dspark_proto.capture.own_drafter import OwnDrafter
+    from dspark_proto.capture.replay import LiveDrafter, replay
 
     if not to:
         return replay(entries, OwnDrafter(entries), timeout_ms, same_rows)
@@ -261,7 +270,7 @@ def _report_json(report: Report) -> str:
 
 
 def _codec_text(judgements: list[Judgement], verbose: bool) -> str:
-    from dspark_proto.codec_pipe import Verdict
+    from dspark_proto.codec_pipe.runner import Verdict
 
     quiet_verdicts = (Verdict.PASSED, Verdict.UNSUPPORTED)
     asked_judgements = [
@@ -293,8 +302,8 @@ def _codec_json(judgements: list[Judgement]) -> str:
 
 def _codec_exit_code(judgements: list[Judgement]) -> int:
     """Return the exit code. It is 127 if nothing was supported, so that scripts can tell that from a failure."""
-    from dspark_proto.codec_pipe import Verdict
     from dspark_proto.codec_pipe.process import UNSUPPORTED_EXIT
+    from dspark_proto.codec_pipe.runner import Verdict
 
     verdicts = {judgement.verdict for judgement in judgements}
     if verdicts & {Verdict.TIMEOUT, Verdict.CRASHED}:

@@ -12,7 +12,9 @@ import zmq
 
 from dspark.app.serving.local_worker import LocalWorker
 from dspark.process.access.api_keys import key_digests, read_api_keys
-from dspark_proto.capture import OwnDrafter, read_frames, replay
+from dspark_proto.capture.own_drafter import OwnDrafter
+from dspark_proto.capture.reader import read_frames
+from dspark_proto.capture.replay import replay
 from dspark_proto.codec_pipe.runner import run_vectors
 from dspark_proto.transports.curve import read_public_keys, read_secret_key
 from dspark_proto.transports.security import read_secret

@@ -16,7 +16,10 @@ from dspark.sampling.philox import Keys
 from dspark.startup.speculative import DEFAULT_DRAFTER
 from dspark.targets.source import open_target
 from dspark_proto import FINAL_NORM, HelloParameters, ProposalReady, VerifierConnection, WireVersion, decode_frame
-from dspark_proto.capture import Direction, LiveDrafter, OwnDrafter, read_frames, replay
+from dspark_proto.capture.own_drafter import OwnDrafter
+from dspark_proto.capture.reader import read_frames
+from dspark_proto.capture.records import Direction
+from dspark_proto.capture.replay import LiveDrafter, replay
 from dspark_proto.hello import CAPACITIES, Hello
 from dspark_proto.limits import NO_COMMIT
 from dspark_proto.messages import Close, Context, Open, Ping, Step

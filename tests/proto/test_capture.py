@@ -11,24 +11,22 @@ import pytest
 from wire_pairs import Pair, reply_arrays, reply_frames
 
 from dspark_proto import ErrorCode, RemoteProtocolError, decode_frame, encode_frame
-from dspark_proto.capture import (
+from dspark_proto.capture.anchors import ANCHORS
+from dspark_proto.capture.checks import CHECK_ORDER, FrameCheckVerdict, examine
+from dspark_proto.capture.explain import explain_capture, explain_frame
+from dspark_proto.capture.reader import CaptureReader, read_frames
+from dspark_proto.capture.recording import RecordingClient, RecordingServer
+from dspark_proto.capture.records import (
+    ENTRY_BYTES,
+    HEADER_BYTES,
+    NOTE_BYTES_MAX,
     CaptureError,
-    CaptureReader,
-    CaptureWriter,
     Direction,
     Entry,
     EntryKind,
-    RecordingClient,
-    RecordingServer,
     TransportKind,
-    examine,
-    explain_capture,
-    explain_frame,
-    read_frames,
 )
-from dspark_proto.capture.anchors import ANCHORS
-from dspark_proto.capture.checks import CHECK_ORDER, FrameCheckVerdict
-from dspark_proto.capture.records import ENTRY_BYTES, HEADER_BYTES, NOTE_BYTES_MAX
+from dspark_proto.capture.writer import CaptureWriter
 from dspark_proto.checksums import body_checksum, crc32c
 from dspark_proto.limits import FRAME_BYTES_MAX
 from dspark_proto.messages import ErrorMessage, Ping

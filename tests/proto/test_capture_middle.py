@@ -26,19 +26,12 @@ from dspark_proto import (
     encode_frame,
     prefix_digest,
 )
-from dspark_proto.capture import (
-    CaptureReader,
-    CaptureWriter,
-    Direction,
-    EntryKind,
-    Fault,
-    FaultProxy,
-    RuleError,
-    TransportKind,
-    examine,
-    parse_rule,
-)
-from dspark_proto.capture.faults import FaultAction, apply
+from dspark_proto.capture.checks import examine
+from dspark_proto.capture.faults import FaultAction, RuleError, apply, parse_rule
+from dspark_proto.capture.middle import Fault, FaultProxy
+from dspark_proto.capture.reader import CaptureReader
+from dspark_proto.capture.records import Direction, EntryKind, TransportKind
+from dspark_proto.capture.writer import CaptureWriter
 from dspark_proto.messages import Ping
 from dspark_proto.transports.inproc import InprocServer
 from dspark_proto.transports.tcp import TcpClient, TcpServer

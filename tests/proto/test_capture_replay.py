@@ -9,18 +9,11 @@ import pytest
 from wire_pairs import VOCAB, Pair, connect, reply_arrays, taps, tokens_bytes
 
 from dspark_proto import Cause, ErrorCode, decode_frame, encode_frame
-from dspark_proto.capture import (
-    CaptureError,
-    CaptureWriter,
-    Direction,
-    Entry,
-    OwnDrafter,
-    Report,
-    TransportKind,
-    connection_entries,
-    read_frames,
-    replay,
-)
+from dspark_proto.capture.own_drafter import OwnDrafter
+from dspark_proto.capture.reader import read_frames
+from dspark_proto.capture.records import CaptureError, Direction, Entry, TransportKind
+from dspark_proto.capture.replay import Report, connection_entries, replay
+from dspark_proto.capture.writer import CaptureWriter
 from dspark_proto.messages import Completion, Message, Pong, Row, Stats
 
 UP, DOWN, KIND = Direction.UP, Direction.DOWN, TransportKind.INPROC

@@ -10,11 +10,12 @@ from typing import Any
 
 import pytest
 
-from dspark_proto.codec_pipe import PipeError, Verdict, answer, process, read_message, run_vectors, write_message
+from dspark_proto.codec_pipe import process
+from dspark_proto.codec_pipe.answers import answer
 from dspark_proto.codec_pipe.cases import load_cases
 from dspark_proto.codec_pipe.dyadic import _count
-from dspark_proto.codec_pipe.messages import MESSAGE_BYTES_MAX
-from dspark_proto.codec_pipe.runner import differences
+from dspark_proto.codec_pipe.messages import MESSAGE_BYTES_MAX, PipeError, read_message, write_message
+from dspark_proto.codec_pipe.runner import Verdict, differences, run_vectors
 from dspark_proto.registry import ErrorCode
 
 pytestmark = pytest.mark.system

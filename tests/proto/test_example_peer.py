@@ -41,7 +41,7 @@ from dspark_proto import (
     encode_frame,
     prefix_digest,
 )
-from dspark_proto.codec_pipe import run_vectors
+from dspark_proto.codec_pipe.runner import run_vectors
 from dspark_proto.conformance import all_cases, facts_to_json, reference_facts, select
 from dspark_proto.conformance.as_codec import CodecAnswer
 from dspark_proto.conformance.intruders import find_admitted_intruder

@@ -13,7 +13,7 @@ from tiny_decoder import Fault, decode, read_rows
 
 from dspark_proto import RemoteProtocolError, decode_frame
 from dspark_proto.checksums import crc32c
-from dspark_proto.codec_pipe import answer
+from dspark_proto.codec_pipe.answers import answer
 
 VECTORS = Path(__file__).parents[2] / "proto" / "vectors"
 

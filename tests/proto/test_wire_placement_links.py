@@ -22,7 +22,10 @@ from dspark_proto import (
     decode_frame,
     read_prefix,
 )
-from dspark_proto.capture import CaptureWriter, RecordingClient, TransportKind, read_frames
+from dspark_proto.capture.reader import read_frames
+from dspark_proto.capture.recording import RecordingClient
+from dspark_proto.capture.records import TransportKind
+from dspark_proto.capture.writer import CaptureWriter
 from dspark_proto.placement import PlacedFrame
 from dspark_proto.transports.tcp import TcpServer
 from tests.support.link_keys import Keys, make_keys

@@ -16,8 +16,12 @@ from dspark_proto import (
     encode_frame,
     prefix_digest,
 )
-from dspark_proto.capture import CaptureWriter, Direction, OwnDrafter, TransportKind, read_frames, replay
 from dspark_proto.capture.explain import explain_frame
+from dspark_proto.capture.own_drafter import OwnDrafter
+from dspark_proto.capture.reader import read_frames
+from dspark_proto.capture.records import Direction, TransportKind
+from dspark_proto.capture.replay import replay
+from dspark_proto.capture.writer import CaptureWriter
 from dspark_proto.checksums import pieces_checksum
 from dspark_proto.messages import Row
 from dspark_proto.registry import Checksum

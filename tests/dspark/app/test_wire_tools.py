@@ -12,7 +12,9 @@ from typer.testing import CliRunner
 
 from dspark.conformance import wire_commands as wire
 from dspark_proto import Accepted, HelloParameters, VerifierConnection, encode_frame
-from dspark_proto.capture import CaptureWriter, Direction, TransportKind, read_frames
+from dspark_proto.capture.reader import read_frames
+from dspark_proto.capture.records import Direction, TransportKind
+from dspark_proto.capture.writer import CaptureWriter
 from dspark_proto.hello import Compatibility
 from dspark_proto.messages import Ping
 from dspark_proto.registry import Dtype

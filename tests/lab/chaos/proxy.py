@@ -23,8 +23,9 @@ from collections import Counter
 from typing import Any
 
 from dspark.bench.relay import RelayThread
-from dspark_proto.capture import Direction, Fault, FaultProxy, Rule
-from dspark_proto.capture.faults import FaultAction
+from dspark_proto.capture.faults import FaultAction, Rule
+from dspark_proto.capture.middle import Fault, FaultProxy
+from dspark_proto.capture.records import Direction
 from dspark_proto.transports import ClientTransport, open_client, open_server
 from tests.lab.chaos.probe import StatsProbe
 

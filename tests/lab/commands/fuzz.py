@@ -101,7 +101,7 @@ def run_share(share: Share, stop: Stop, show: Show | None = None) -> dict[str, A
 
     `show` is called about once a second.
     """
-    from dspark_proto.codec_pipe import vectors_directory
+    from dspark_proto.codec_pipe.golden import vectors_directory
     from tests.lab.fuzzing import Campaign
 
     campaign = Campaign(share.seed, vectors_directory())
