@@ -15,7 +15,6 @@ from dspark_proto.capture.anchors import ANCHORS
 from dspark_proto.capture.checks import CHECK_ORDER, FrameCheckVerdict, examine
 from dspark_proto.capture.explain import explain_capture, explain_frame
 from dspark_proto.capture.reader import CaptureReader, read_frames
-from dspark_proto.capture.recording import RecordingClient, RecordingServer
 from dspark_proto.capture.records import (
     ENTRY_BYTES,
     HEADER_BYTES,
@@ -32,6 +31,7 @@ from dspark_proto.limits import FRAME_BYTES_MAX
 from dspark_proto.messages import ErrorMessage, Ping
 from dspark_proto.registry import Scope
 from dspark_proto.transports.inproc import InprocServer
+from tests.proto.recording import RecordingClient, RecordingServer
 
 PROTO = Path(__file__).parents[2] / "proto"
 ZMQ, UP, DOWN = TransportKind.ZMQ, Direction.UP, Direction.DOWN

@@ -23,11 +23,11 @@ from dspark_proto import (
     read_prefix,
 )
 from dspark_proto.capture.reader import read_frames
-from dspark_proto.capture.recording import RecordingClient
 from dspark_proto.capture.records import TransportKind
 from dspark_proto.capture.writer import CaptureWriter
 from dspark_proto.placement import PlacedFrame
 from dspark_proto.transports.tcp import TcpServer
+from tests.proto.recording import RecordingClient
 from tests.support.link_keys import Keys, make_keys
 
 PLACING = tuple(kind for kind in KINDS if kind.name in ("tcp", "tls"))

@@ -6,11 +6,11 @@ capture has the order that this process saw. Nothing is changed, delayed or chec
 
 from collections.abc import Sequence
 
-from ..buffers import Buffer
-from ..placement import Place, PlacedFrame, Received
-from ..transports.base import ClientTransport, PeerFrame, ServerTransport
-from .records import Direction, TransportKind
-from .writer import CaptureWriter
+from dspark_proto.buffers import Buffer
+from dspark_proto.capture.records import Direction, TransportKind
+from dspark_proto.capture.writer import CaptureWriter
+from dspark_proto.placement import Place, PlacedFrame, Received
+from dspark_proto.transports.base import ClientTransport, PeerFrame, ServerTransport
 
 
 class RecordingClient:
