@@ -112,14 +112,13 @@ def block_token(tickets: Int64s, ids: Int32s, weight: int, shares: Uint64s, unif
     return None if token < 0 else token
 
 
-def top(values: Array, k: int) -> tuple[Int64s, Int64s] | None:
-    """Find the `k` largest entries in each row of `values`, float32[rows, n].
+def top(values: Array, k: int) -> Int64s | None:
+    """Return the ascending indices of the `k` largest entries of `values`, float32[n], that are above -inf.
 
-    Returns their ascending indices, int64[rows, k], and the number of valid indices, int64[rows]. Declines when
-    `k` is more than about a thirtieth of n, because numpy is then as fast.
+    Declines when `k` is more than about a thirtieth of n, because numpy is then as fast.
     """
     library = native.choice().library
-    rows, length = values.shape
+    (length,) = values.shape
     if library is None or values.dtype != np.float32 or not 1 <= k <= length // (_GROUP_SIZE + 1):
         return None
     if length > _MAX_LENGTH:
@@ -128,19 +127,12 @@ def top(values: Array, k: int) -> tuple[Int64s, Int64s] | None:
     capacity = max(length // _GROUP_SIZE, k * (_GROUP_SIZE + 1))
     values = _contiguous(values)
     scratch = np.empty(3 * capacity, np.uint64)
-    indices = np.zeros((rows, k), np.int64)
-    found_counts = np.empty(rows, np.int64)
+    indices = np.zeros(k, np.int64)
+    found = np.empty(1, np.int64)
     refused = library.dspark_top_rows(
-        address_of(values),
-        rows,
-        length,
-        k,
-        address_of(scratch),
-        capacity,
-        address_of(indices),
-        address_of(found_counts),
+        address_of(values), 1, length, k, address_of(scratch), capacity, address_of(indices), address_of(found)
     )
-    return None if refused else (indices, found_counts)
+    return None if refused else indices[: found[0]]
 
 
 def widest_sparse_row(length: int) -> int:
@@ -184,19 +176,19 @@ def sparse_row(logits: Array, temperature: float, k: int, ids: Int32s | None = N
 
 
 def allocate(weights: Array, mass: int) -> Int64s | None:
-    """Round the probabilities `weights`, float64[rows, n], to counts that sum to `mass` in each row."""
+    """Round the probabilities `weights`, float64[n], to counts that sum to `mass`."""
     library = native.choice().library
-    rows, length = weights.shape
+    (length,) = weights.shape
     if library is None or weights.dtype != np.float64:
         return None
     if not (1 <= length <= _MAX_LENGTH and 1 <= mass <= _MAX_TOTAL_COUNTS):
         return None
     weights = _contiguous(weights)
-    counts = np.empty((rows, length), np.int64)
+    counts = np.empty(length, np.int64)
     keys = np.empty(length, np.uint64)
     indices = np.empty(length, np.int32)
     refused = library.dspark_allocate_rows(
-        address_of(weights), rows, length, mass, address_of(counts), address_of(keys), address_of(indices)
+        address_of(weights), 1, length, mass, address_of(counts), address_of(keys), address_of(indices)
     )
     return None if refused else counts
 

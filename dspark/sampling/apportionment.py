@@ -8,7 +8,6 @@ Invariants:
 
 - Weights are FP64: FP32 softmax weights leave an impossible leftover in some rows.
 - Ties (support selection, largest remainders) go to the lowest index, and index order is id order.
-- A batch of rows gives exactly the counts that each row gives alone.
 - The numpy code here defines the result. ``dspark.native.kernels`` computes the same, faster, where it can.
 
 Source: proto/SPEC.md, "q, p and lanes".
@@ -40,16 +39,7 @@ def softmax64(logits: NDArray[np.floating], temperature: float = 1.0) -> Float64
     return weights
 
 
-def softmax64_rows(logits: NDArray[np.floating], temperatures: Float64s) -> Float64s:
-    """Return the ``softmax64`` of every row of logits[rows, n] at that row's temperature > 0, bit for bit."""
-    weights: Float64s = np.subtract(logits, logits.max(axis=1, keepdims=True), dtype=np.float64)
-    apply_temperature(weights, temperatures[:, np.newaxis])
-    exponentiate(weights)
-    weights /= weights.sum(axis=1, keepdims=True)
-    return weights
-
-
-def apply_temperature(shifted: Float64s, temperature: float | Float64s) -> None:
+def apply_temperature(shifted: Float64s, temperature: float) -> None:
     """Divide logits whose maximum is 0 by a positive temperature, in place. An overflow correctly gives ``-inf``."""
     with np.errstate(over="ignore"):
         np.divide(shifted, temperature, out=shifted)
@@ -61,33 +51,19 @@ def allocate(weights: Float64s, mass: int = MASS) -> Int64s:
     Each count is rounded down, and those with the largest remainders then get 1 more. Index order must be id order.
     For normalised weights the leftover is between 0 and the number of nonzero remainders, so any other is refused.
     """
-    counts: Int64s = allocate_rows(weights[np.newaxis], mass)[0]
-    return counts
-
-
-def allocate_rows(weights: Float64s, mass: int = MASS) -> Int64s:
-    """Apply ``allocate`` to every row of weights[rows, n]. Raises RowError for a faulty row."""
-    counts = kernels.allocate(weights, mass)
-    return _allocate_rows_in_numpy(weights, mass) if counts is None else counts
-
-
-def _allocate_rows_in_numpy(weights: Float64s, mass: int) -> Int64s:
+    if (native_counts := kernels.allocate(weights, mass)) is not None:
+        return native_counts
     scaled = weights * mass
-    lowest = scaled.min(axis=1, initial=0)
-    highest = scaled.max(axis=1, initial=0)
-    is_valid = (lowest >= 0) & (highest > 0) & (highest <= mass + 1)
-    if not is_valid.all():
-        _refuse_weights(weights[is_valid.argmin()])
+    if not (scaled.min(initial=0) >= 0 and 0 < scaled.max(initial=0) <= mass + 1):
+        _refuse_weights(weights)
     floors = np.floor(scaled)
     remainders = scaled - floors
     counts = floors.astype(np.int64)
-    leftovers = mass - counts.sum(axis=1)
-    is_bad_leftover = (leftovers < 0) | (leftovers > np.count_nonzero(remainders, axis=1))
-    if is_bad_leftover.any():
-        raise RowError(
-            RowFault.LEFTOVER, f"{leftovers[is_bad_leftover.argmax()]} of {mass} tickets left over; normalise in FP64"
-        )
-    _distribute_leftovers(counts, remainders, leftovers)
+    leftover = mass - int(counts.sum())
+    if not 0 <= leftover <= np.count_nonzero(remainders):
+        raise RowError(RowFault.LEFTOVER, f"{leftover} of {mass} tickets left over; normalise in FP64")
+    if leftover:
+        counts[_largest_remainder_indices(remainders, leftover)] += 1
     return counts
 
 
@@ -102,20 +78,10 @@ def _refuse_weights(weights: Float64s) -> NoReturn:
     raise RowError(RowFault.LEFTOVER, "a draft weight is above 1; normalise them in FP64")
 
 
-def _distribute_leftovers(counts: Int64s, remainders: Float64s, leftovers: Int64s) -> None:
-    """Add 1 to the counts with the ``leftovers`` largest remainders of each row. Long rows avoid a full sort."""
-    if counts.shape[1] <= _SHORT_ROW:
-        order = np.argsort(-remainders, axis=1, kind="stable")
-        row, rank = np.nonzero(np.arange(counts.shape[1]) < leftovers[:, np.newaxis])
-        counts[row, order[row, rank]] += 1
-        return
-    for row_counts, row_remainders, leftover in zip(counts, remainders, leftovers.tolist(), strict=True):
-        if leftover:
-            row_counts[_largest_remainder_indices(row_remainders, leftover)] += 1
-
-
 def _largest_remainder_indices(remainders: Float64s, how_many: int) -> NDArray[np.intp]:
     """Return the indices of the ``how_many`` >= 1 largest values. Ties go to the lowest index."""
+    if remainders.size <= _SHORT_ROW:
+        return np.argsort(-remainders, kind="stable")[:how_many]
     cut = remainders.size - how_many
     threshold = np.partition(remainders, cut)[cut]
     above = np.flatnonzero(remainders > threshold)
@@ -125,29 +91,8 @@ def _largest_remainder_indices(remainders: Float64s, how_many: int) -> NDArray[n
 
 def top_indices(values: NDArray[np.floating], how_many: int) -> NDArray[np.intp]:
     """Return the ascending indices of the ``how_many`` largest values above ``-inf``. Ties go to the lowest index."""
-    indices, index_counts = top_indices_rows(values[np.newaxis], how_many)
-    return indices[0, : index_counts[0]].astype(np.intp, copy=False)
-
-
-def top_indices_rows(values: NDArray[np.floating], how_many: int) -> tuple[Int64s, Int64s]:
-    """Apply ``top_indices`` to every row of values[rows, n].
-
-    Return the indices as int64[rows, min(how_many, n)], and the number of valid indices in each row. A row has fewer
-    only if too few of its values are above ``-inf``.
-    """
-    native_result = kernels.top(values, how_many)
-    if native_result is not None:
-        return native_result
-    padded_indices = np.zeros((values.shape[0], min(how_many, values.shape[1])), dtype=np.int64)
-    index_counts = np.zeros(values.shape[0], dtype=np.int64)
-    for row, row_values in enumerate(values):
-        indices = _top_indices_in_numpy(row_values, how_many)
-        padded_indices[row, : indices.size] = indices
-        index_counts[row] = indices.size
-    return padded_indices, index_counts
-
-
-def _top_indices_in_numpy(values: NDArray[np.floating], how_many: int) -> NDArray[np.intp]:
+    if (native_indices := kernels.top(values, how_many)) is not None:
+        return native_indices.astype(np.intp, copy=False)
     if how_many >= values.size:
         return np.flatnonzero(values > -np.inf)
     cut = values.size - how_many

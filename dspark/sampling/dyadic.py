@@ -29,12 +29,9 @@ from numpy.typing import NDArray
 from dspark.native import kernels
 from dspark.sampling.apportionment import (
     allocate,
-    allocate_rows,
     apply_temperature,
     softmax64,
-    softmax64_rows,
     top_indices,
-    top_indices_rows,
 )
 from dspark.sampling.row import (
     MASS,
@@ -73,7 +70,6 @@ __all__ = [
     "probabilities_to_counts",
     "softmax64",
     "sparse_row",
-    "sparse_rows",
     "top_indices",
     "validate_reply",
 ]
@@ -101,7 +97,8 @@ def sparse_row(logits: Float32s, ids: Int32s | None, temperature: float, support
     if ids_and_counts := kernels.sparse_row(logits, temperature, support, ids):
         return ProposalRow(*ids_and_counts)
     check_draft(logits, temperature)
-    _check_support(support)
+    if support < 1:
+        raise RowError(RowFault.SUPPORT, f"support {support}; a row needs at least one entry")
     if temperature == 0:
         peak_index = int(logits.argmax())
         return greedy_row(peak_index if ids is None else int(ids[peak_index]))
@@ -114,46 +111,6 @@ def sparse_row(logits: Float32s, ids: Int32s | None, temperature: float, support
     return ProposalRow(top_places.astype(np.int32) if ids is None else ids[top_places], counts)
 
 
-def sparse_rows(
-    logits: Float32s, ids: Int32s | None, temperatures: Float64s | Sequence[float], support: int
-) -> list[ProposalRow]:
-    """Return the ``sparse_row`` of each row of logits float32[rows, V_draft] at its temperature, computed as a batch.
-
-    Raises RowError as ``sparse_row`` does, for the first faulty row, or if logits and temperatures disagree in shape.
-    """
-    row_temperatures = np.asarray(temperatures, dtype=np.float64)
-    if logits.ndim != 2 or row_temperatures.shape != logits.shape[:1]:
-        raise RowError(RowFault.SHAPE, f"logits {list(logits.shape)} for {list(row_temperatures.shape)} temperatures")
-    _check_support(support)
-    for row_logits, temperature in zip(logits, row_temperatures.tolist(), strict=True):
-        check_draft(row_logits, temperature)
-    places, place_counts = top_indices_rows(logits, support)
-    # The order of a sum depends on its length, so a row with fewer than `support` finite logits is computed alone.
-    is_batched = (place_counts == places.shape[1]) & (row_temperatures > 0)
-    batched_indices = np.flatnonzero(is_batched)
-    batched_temperatures = row_temperatures[batched_indices]
-    batched_rows = iter(_batch_rows(logits, ids, batched_temperatures, batched_indices, places[batched_indices]))
-    return [
-        next(batched_rows) if batched else sparse_row(logits[index], ids, float(row_temperatures[index]), support)
-        for index, batched in enumerate(is_batched.tolist())
-    ]
-
-
-def _batch_rows(
-    logits: Float32s, ids: Int32s | None, temperatures: Float64s, chosen: NDArray[np.intp], places: Int64s
-) -> list[ProposalRow]:
-    """Return the rows of logits[chosen]. `places` has the indices of each row's top logits, as [chosen, support]."""
-    weights = softmax64_rows(logits[chosen[:, np.newaxis], places], temperatures)
-    counts = allocate_rows(weights)
-    tokens = places.astype(np.int32) if ids is None else ids[places]
-    if counts.all():
-        return [ProposalRow(row_tokens, row_counts) for row_tokens, row_counts in zip(tokens, counts, strict=True)]
-    has_count = counts > 0
-    return [
-        ProposalRow(tokens[index][has_count[index]], counts[index][has_count[index]]) for index in range(len(chosen))
-    ]
-
-
 def check_draft(logits: Float32s, temperature: float) -> None:
     """Raise RowError if the draft logits float32[V_draft] or the draft temperature define no distribution."""
     peak = float(logits.max())
@@ -163,11 +120,6 @@ def check_draft(logits: Float32s, temperature: float) -> None:
         raise RowError(RowFault.NOT_FINITE, "draft logits hold NaN or +inf")
     if not 0 <= temperature < math.inf:
         raise RowError(RowFault.TEMPERATURE, f"draft temperature {temperature}; use a finite value >= 0")
-
-
-def _check_support(support: int) -> None:
-    if support < 1:
-        raise RowError(RowFault.SUPPORT, f"support {support}; a row needs at least one entry")
 
 
 def greedy_row(token: int) -> ProposalRow:

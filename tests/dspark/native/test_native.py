@@ -8,11 +8,11 @@ import torch
 
 from dspark import native
 from dspark.native import kernels, step_library
-from dspark.sampling.apportionment import allocate_rows, softmax64, top_indices_rows
+from dspark.sampling.apportionment import allocate, softmax64, top_indices
 from dspark.sampling.audit import AuditPlan, audit_rows
 from dspark.sampling.block_verification import VerificationBranch
 from dspark.sampling.dense import dense_row, pack_dense_rows, validate_dense_reply
-from dspark.sampling.dyadic import MASS, ProposalRow, RowError, draw, pack_rows, sparse_rows, validate_reply
+from dspark.sampling.dyadic import MASS, ProposalRow, RowError, draw, pack_rows, sparse_row, validate_reply
 from dspark.sampling.exponential import exponentiate
 from dspark.sampling.philox import Domain, Keys
 from dspark.sampling.processors import LogitsError, SamplingPolicy, process, target_row
@@ -68,6 +68,10 @@ def same_both_ways(call: Callable[..., object], *arguments: object) -> object:
 LENGTHS = [1, 2, 3, 31, 32, 255, 256, 257, 1023, 1024, 1025, 1500, 5000, 49_152, 129_280]
 
 
+def sparse_rows(logits, ids, temperatures, support):
+    return [sparse_row(row, ids, temperature, support) for row, temperature in zip(logits, temperatures, strict=True)]
+
+
 def weights_of(length: int) -> Iterator[np.ndarray]:
     """Rows of every shape that has ever mattered: flat, peaked, tied, with zeros of both signs, nearly empty."""
     rng = np.random.default_rng(length)
@@ -96,16 +100,8 @@ def weights_of(length: int) -> Iterator[np.ndarray]:
 def test_counts_are_those_of_numpy(length: int) -> None:
     for weights in weights_of(length):
         for mass in (MASS, 1, 7, 16, 2**29) if length < 2000 else (MASS,):
-            same_both_ways(allocate_rows, weights[np.newaxis], mass)
-        assert kernels.allocate(weights[np.newaxis], MASS) is not None
-
-
-def test_batches_of_weights_are_those_of_numpy() -> None:
-    rng = np.random.default_rng(4)
-    for rows, length in [(1, 16), (20, 32), (33, 256), (3, 3000)]:
-        weights = np.stack([softmax64(rng.standard_normal(length) * 3) for _ in range(rows)])
+            same_both_ways(allocate, weights, mass)
         assert kernels.allocate(weights, MASS) is not None
-        same_both_ways(allocate_rows, weights)
 
 
 @pytest.mark.parametrize("length", [2, 40, 1024, 3000])
@@ -115,27 +111,27 @@ def test_bad_weights_are_refused_as_numpy_refuses_them(length: int) -> None:
         for place in {0, length // 2, length - 1}:
             bad = good.copy()
             bad[place] = value
-            assert isinstance(same_both_ways(allocate_rows, bad[np.newaxis]), str)
+            assert isinstance(same_both_ways(allocate, bad), str)
     for bad in (np.zeros(length), good * 2, good / 2):
-        assert isinstance(same_both_ways(allocate_rows, bad[np.newaxis]), str)
+        assert isinstance(same_both_ways(allocate, bad), str)
 
 
 def test_the_leftover_test_is_sharp_in_both() -> None:
     """R = 1 with one remainder is a row; R = 1 without any is none."""
-    assert kernels.allocate(np.array([[0.5, 0.5 - 2.0**-25]]), MASS) is not None
-    assert kernels.allocate(np.array([[0.5, 0.5 - 2.0**-24]]), MASS) is None
-    assert kernels.allocate(np.array([[0.5, 0.5 + 2.0**-24]]), MASS) is None
+    assert kernels.allocate(np.array([0.5, 0.5 - 2.0**-25]), MASS) is not None
+    assert kernels.allocate(np.array([0.5, 0.5 - 2.0**-24]), MASS) is None
+    assert kernels.allocate(np.array([0.5, 0.5 + 2.0**-24]), MASS) is None
 
 
 def test_what_the_kernels_do_not_take_is_left_to_numpy() -> None:
-    weights = np.full((1, 4), 0.25)
+    weights = np.full(4, 0.25)
     assert kernels.allocate(weights.astype(np.float32), MASS) is None
     assert kernels.allocate(weights, 2**29 + 1) is None
-    assert kernels.allocate(np.zeros((1, 0)), MASS) is None
-    assert kernels.top(np.zeros((1, 100)), 1) is None
-    assert kernels.top(np.zeros((1, 100), np.float32), 0) is None
-    assert kernels.top(np.zeros((1, 100), np.float32), 4) is None
-    assert allocate_rows(weights, 2**40).tolist() == [[2**38] * 4]
+    assert kernels.allocate(np.zeros(0), MASS) is None
+    assert kernels.top(np.zeros(100), 1) is None
+    assert kernels.top(np.zeros(100, np.float32), 0) is None
+    assert kernels.top(np.zeros(100, np.float32), 4) is None
+    assert allocate(weights, 2**40).tolist() == [2**38] * 4
     with native.using(NUMPY):
         assert kernels.allocate(weights, MASS) is None
 
@@ -362,23 +358,23 @@ def values_of(length: int) -> Iterator[np.ndarray]:
 def test_supports_are_those_of_numpy(length: int) -> None:
     for wanted in {1, 2, 16, 32, 64, 256, length // 33}:
         for values in values_of(length):
-            same_both_ways(top_indices_rows, values[np.newaxis], wanted)
-    assert kernels.top(np.zeros((1, length), np.float32), length // 33) is not None
+            same_both_ways(top_indices, values, wanted)
+    assert kernels.top(np.zeros(length, np.float32), length // 33) is not None
 
 
 def test_supports_of_a_real_vocabulary_are_those_of_numpy() -> None:
-    batch = np.stack(list(values_of(129_280)))
-    for wanted in (16, 32, 64, 256):
-        assert kernels.top(batch, wanted) is not None
-        same_both_ways(top_indices_rows, batch, wanted)
+    for values in values_of(129_280):
+        for wanted in (16, 32, 64, 256):
+            assert kernels.top(values, wanted) is not None
+            same_both_ways(top_indices, values, wanted)
 
 
 @pytest.mark.parametrize("place", [0, 31, 32, 95, 96, 98])
 def test_selection_declines_nan_wherever_it_is(place: int) -> None:
-    values = np.zeros((2, 99), np.float32)
+    values = np.zeros(99, np.float32)
     assert kernels.top(values, 2) is not None
     for nan in (np.nan, -np.nan):
-        values[1, place] = nan
+        values[place] = nan
         assert kernels.top(values, 2) is None
 
 
@@ -531,10 +527,10 @@ def test_the_kernels_themselves_read_strided_and_unaligned_memory() -> None:
         read = kernels.dense_row(other, 6, 4)
         assert read is not None
         assert [array.tolist() for array in read] == [[1, 4], [MASS // 4, 3 * MASS // 4]]
-    weights = np.broadcast_to(np.array([[0.5], [0.25]]), (2, 2))[:1]
+    weights = np.broadcast_to(0.5, 2)
     counts = kernels.allocate(weights, 16)
     assert counts is not None
-    assert counts.tolist() == [[8, 8]]
+    assert counts.tolist() == [8, 8]
 
 
 def test_every_bit_pattern_near_an_edge_is_judged_as_numpy_judges_it() -> None:
