@@ -2,8 +2,8 @@
 
 A key is *applied* (in `gguf_config.py`), *harmless* or *checked*. A checked key has values that would change the
 arithmetic in a way that these engines lack. They decline such a file by the key's name, so that it goes to llama.cpp
-instead of being computed wrongly. `tests/dspark/models/test_gguf_keys.py` fails if llama.cpp reads a key that is in
-none of the three groups.
+instead of being computed wrongly. `tests/dspark/models/test_gguf_keys.py` lists the harmless keys, and fails if
+llama.cpp reads a key that is in none of the three groups.
 
 The tokenizer's keys are not listed, because `dspark.targets.ignored_keys` reports every key that is not applied.
 """
@@ -13,28 +13,6 @@ from typing import Any
 
 from dspark.models.config import DecoderConfig, ModelConfigError
 from dspark.models.families.family import Fields
-
-_FOR_OTHER_OUTPUTS = "It concerns embeddings, classes or audio, and not the logits."
-_NEEDS_TENSORS = "It takes effect only through further tensors, and an unknown tensor is declined."
-HARMLESS = {
-    "general.name": "It is a label.",
-    "general.file_type": "It is a label. Each tensor states its own format.",
-    "general.tensor_extra.name": "It lists the tensors for the next key.",
-    "general.tensor_extra.prec_a4": "It permits activations of 4 bits, and dspark's have at least 8.",
-    "split.no": "The parts are found by their names, and must hold each tensor once.",
-    "vocab_size": "The embedding's shape says the same.",
-    "pooling_type": _FOR_OTHER_OUTPUTS,
-    "classifier.activation": _FOR_OTHER_OUTPUTS,
-    "classifier.output_labels": _FOR_OTHER_OUTPUTS,
-    "classifier.pooling_type": _FOR_OTHER_OUTPUTS,
-    "classifier_free_guidance": _FOR_OTHER_OUTPUTS,
-    "decision.labels": _FOR_OTHER_OUTPUTS,
-    "embedding_length_out": _NEEDS_TENSORS,
-    "realtime_delay_tokens": _NEEDS_TENSORS,
-    "expert_group_used_count": "It takes effect only with expert_group_count, which is checked.",
-    "deepstack_mapping": "It affects only images, and an encoder with such wide embeddings is refused.",
-}
-"""The keys that cannot change the logits, each with the reason. Only the test reads this record."""
 
 
 def _fits_window_heads(size: int, config: DecoderConfig) -> bool:

@@ -8,12 +8,32 @@ import pytest
 
 from dspark.models.config import ModelConfigError
 from dspark.models.engines.llama_cpp.library import PINNED
-from dspark.models.files import gguf_keys
 from dspark.models.files.gguf_source import GgufFile
 from dspark.random_models.gguf_writer import new_gguf
 from tests.dspark.models.llama_cpp_keys import ARCHITECTURES, RECORD
 
 RECORDED = json.loads(RECORD.read_text())
+_FOR_OTHER_OUTPUTS = "It concerns embeddings, classes or audio, and not the logits."
+_NEEDS_TENSORS = "It takes effect only through further tensors, and an unknown tensor is declined."
+HARMLESS = {
+    "general.name": "It is a label.",
+    "general.file_type": "It is a label. Each tensor states its own format.",
+    "general.tensor_extra.name": "It lists the tensors for the next key.",
+    "general.tensor_extra.prec_a4": "It permits activations of 4 bits, and dspark's have at least 8.",
+    "split.no": "The parts are found by their names, and must hold each tensor once.",
+    "vocab_size": "The embedding's shape says the same.",
+    "pooling_type": _FOR_OTHER_OUTPUTS,
+    "classifier.activation": _FOR_OTHER_OUTPUTS,
+    "classifier.output_labels": _FOR_OTHER_OUTPUTS,
+    "classifier.pooling_type": _FOR_OTHER_OUTPUTS,
+    "classifier_free_guidance": _FOR_OTHER_OUTPUTS,
+    "decision.labels": _FOR_OTHER_OUTPUTS,
+    "embedding_length_out": _NEEDS_TENSORS,
+    "realtime_delay_tokens": _NEEDS_TENSORS,
+    "expert_group_used_count": "It takes effect only with expert_group_count, which is checked.",
+    "deepstack_mapping": "It affects only images, and an encoder with such wide embeddings is refused.",
+}
+"""The keys that cannot change the logits, each with the reason."""
 READ_ELSEWHERE = {
     *("general.architecture", "split.count", "split.tensors.count"),
     *("ple.head_offsets", "ple.head_vocab_sizes", "ple.layer_multipliers"),
@@ -100,7 +120,7 @@ def test_the_recorded_keys_are_those_of_the_pinned_release():
 
 @pytest.mark.parametrize("architecture", ARCHITECTURES)
 def test_another_value_of_any_key_changes_the_decoder_or_is_declined(architecture, tmp_path):
-    keys = {*RECORDED["shared"], *RECORDED["architectures"][architecture]} - READ_ELSEWHERE - set(gguf_keys.HARMLESS)
+    keys = {*RECORDED["shared"], *RECORDED["architectures"][architecture]} - READ_ELSEWHERE - set(HARMLESS)
     values = {key: VALUES.get(key, (None, 2)) for key in keys}
     if architecture == "gemma4":
         values["attention.sliding_window_pattern"] = GEMMA4_PATTERNS
