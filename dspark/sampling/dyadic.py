@@ -35,7 +35,6 @@ from dspark.sampling.apportionment import (
 )
 from dspark.sampling.row import (
     MASS,
-    SEMANTIC_ID,
     Float32s,
     Float64s,
     Int32s,
@@ -49,7 +48,6 @@ from dspark.sampling.row import (
 
 __all__ = [
     "MASS",
-    "SEMANTIC_ID",
     "Float32s",
     "Float64s",
     "Int32s",

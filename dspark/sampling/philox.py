@@ -23,9 +23,6 @@ from enum import IntEnum
 
 from dspark.native import kernels
 
-RNG_ABI = "philox4x32-10/dspark1"
-"""The protocol's name for this generator and its key layout."""
-
 _WORD_MASK = 0xFFFFFFFF
 _MULTIPLIER_0 = 0xD2511F53
 _MULTIPLIER_1 = 0xCD9E8D57
@@ -136,13 +133,10 @@ class Keys:
 
     def draw24(self, domain: Domain, position: int, draw: int = 0) -> int:
         """Return a uniform integer in [0, 2**24), for drawing a draft."""
-        return self._compute_uint64(domain, position, draw) >> 40
+        return self.draw64(domain, position, draw) >> 40
 
     def draw64(self, domain: Domain, position: int, draw: int = 0) -> int:
         """Return a uniform integer in [0, 2**64), for a decision of the verifier. Word 0 is its high half."""
-        return self._compute_uint64(domain, position, draw)
-
-    def _compute_uint64(self, domain: Domain, position: int, draw: int) -> int:
         inputs = self.inputs(domain, position, draw)
         if (number := kernels.philox(inputs)) is not None:
             return number

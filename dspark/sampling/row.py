@@ -25,8 +25,6 @@ Int64s = NDArray[np.int64]
 Mask = NDArray[np.bool_]
 
 MASS = 1 << 24
-SEMANTIC_ID = "dyadic24-standard-v1"
-"""The protocol's name for this format of rows."""
 
 
 class RowFault(StrEnum):

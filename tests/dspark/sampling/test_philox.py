@@ -30,7 +30,6 @@ def test_random123_known_answers(
 
 def test_abi_is_frozen() -> None:
     """These values are part of the ABI: changing one changes every seeded answer ever given."""
-    assert philox.RNG_ABI == "philox4x32-10/dspark1"
     assert {domain.name: domain.value for domain in Domain} == {
         "PROPOSAL": 1,
         "ACCEPTANCE": 2,
