@@ -1,6 +1,6 @@
 """The interface between structured output and sampling: which tokens a request's grammar allows next.
 
-``guidance`` implements it with llguidance. `TokenAutomaton` is a minimal implementation.
+``guidance`` implements it with llguidance.
 
 Invariants:
 - A state is immutable: ``after`` returns a new state. So rejected drafts need no rollback, and the caller just
@@ -8,11 +8,8 @@ Invariants:
 - ``allowed`` depends on the tokens so far and on nothing else.
 """
 
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import Literal, Protocol
-
-import numpy as np
 
 from dspark.sampling.dyadic import Mask
 from dspark.sampling.schemas.gaps import SchemaGaps
@@ -94,33 +91,3 @@ class SubstitutedToken:
 
     def after(self, token: int) -> GrammarState:
         return self.state.after(token)
-
-
-@dataclass(frozen=True, slots=True, eq=False)
-class TokenAutomaton:
-    """A deterministic finite automaton over token ids.
-
-    Fields:
-        moves: for each state, the tokens that it allows and the state that each of them leads to.
-        vocab: the size of the target's vocabulary.
-        state: the index of the current state.
-    """
-
-    moves: Sequence[Mapping[int, int]]
-    vocab: int
-    state: int = 0
-    costly: bool = False
-
-    def prepare(self) -> bool:
-        return True
-
-    def allowed(self) -> Mask:
-        mask = np.zeros(self.vocab, dtype=np.bool_)
-        mask[list(self.moves[self.state])] = True
-        return mask
-
-    def after(self, token: int) -> TokenAutomaton:
-        next_state = self.moves[self.state].get(token)
-        if next_state is None:
-            raise GrammarError(f"token {token} is not allowed in state {self.state}")
-        return replace(self, state=next_state)

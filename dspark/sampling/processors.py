@@ -32,7 +32,7 @@ from dspark.sampling.exponential import exponentiate
 from dspark.sampling.logit_edits import EditState, PolicyError
 from dspark.sampling.tickets import one_hot_tickets, target_tickets, tickets_from_weights
 
-__all__ = ["LogitsError", "NothingLeftError", "PolicyError", "SamplingPolicy", "greedy_token", "process", "target_row"]
+__all__ = ["LogitsError", "NothingLeftError", "PolicyError", "SamplingPolicy", "greedy_token", "target_row"]
 
 Indices = NDArray[np.intp]
 Values = NDArray[np.floating]
@@ -103,32 +103,11 @@ class SamplingPolicy:
         return self.top_k > 0 or self.top_p < 1 or self.min_p > 0
 
 
-def process(logits: Float32s, policy: SamplingPolicy, state: EditState | None = None) -> Float64s:
-    """Return the processed FP64 logits[V], shifted so that the maximum is 0. Removed tokens are ``-inf``.
-
-    `logits` is the target's float32[V] of one position, and `state` has that position's edits, if there are any.
-    Raises LogitsError for NaN, +inf, or no finite logit.
-    """
-    logits = _edited(logits, state)
-    peak = _checked_peak(logits)
-    if policy.temperature == 0:
-        return _mask_all_but(np.zeros(logits.size), np.flatnonzero(logits == peak)[:1])
-    logits = _apply_top_n_sigma(logits, policy.top_n_sigma)
-    if policy.uses_xtc:
-        weights = _xtc_mixture(logits, policy)
-        with np.errstate(divide="ignore"):
-            logarithms: Float64s = np.log(weights / weights.max())
-        return logarithms
-    scaled = scale_logits(logits, peak, policy.temperature)
-    survivors = _survivors(logits, scaled, policy)
-    return scaled if survivors is None else _mask_all_but(scaled, survivors)
-
-
 def target_row(logits: Float32s, policy: SamplingPolicy, state: EditState | None = None) -> Int64s:
     """Return p at one position, as tickets int64[V]. Raises LogitsError for NaN, +inf, or no finite logit.
 
-    This equals ``target_tickets(process(logits, policy, state))`` bit for bit, and is faster. Only with XTC do the two
-    differ, by the rounding of a logarithm, which is avoided here because its last bit depends on the machine.
+    `logits` is the target's float32[V] of that position, and `state` has its edits, if there are any. XTC's mixture
+    becomes tickets without a logarithm, whose last bit would depend on the machine.
     """
     if policy.temperature == 0:
         return one_hot_tickets(logits.size, greedy_token(logits, state))
@@ -251,12 +230,6 @@ def _survivor_values(survivors: Indices | None, values: Values) -> Values:
 
 def _select_survivors(survivors: Indices | None, chosen: Indices) -> Indices:
     return chosen if survivors is None else survivors[chosen]
-
-
-def _mask_all_but(logits: Float64s, survivors: Indices) -> Float64s:
-    kept = np.full(logits.size, -np.inf)
-    kept[survivors] = logits[survivors]
-    return kept
 
 
 def nucleus_candidates(weights: Float64s, top_p: float, vocab: int) -> Indices:

@@ -15,8 +15,9 @@ from dspark.sampling.dense import dense_row, pack_dense_rows, validate_dense_rep
 from dspark.sampling.dyadic import MASS, ProposalRow, RowError, draw, pack_rows, sparse_row, validate_reply
 from dspark.sampling.exponential import exponentiate
 from dspark.sampling.philox import Domain, Keys
-from dspark.sampling.processors import LogitsError, SamplingPolicy, process, target_row
+from dspark.sampling.processors import LogitsError, SamplingPolicy, target_row
 from dspark.sampling.tickets import STANDARD, TOTAL, TicketError, one_hot_tickets, target_tickets
+from tests.support.processed_logits import process
 
 from .compiler import COMPILER, compiled
 

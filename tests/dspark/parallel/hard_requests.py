@@ -1,7 +1,7 @@
 """Requests that an engine on several ranks must answer as one rank does."""
 
 from dspark.sampling.dry import DryPenalty
-from dspark.sampling.grammar import TokenAutomaton
+from tests.support.token_automaton import TokenAutomaton
 
 ODD_THEN_EVEN = TokenAutomaton([dict.fromkeys(range(1, 250, 2), 1), dict.fromkeys(range(0, 250, 2), 0)], 288)
 PENALTIES = {"repetition_penalty": 1.5, "frequency_penalty": 0.7, "logit_bias": {3: 1.5, 250: 1.5}}

@@ -9,11 +9,11 @@ import pytest
 
 from dspark.sampling import group_verification
 from dspark.sampling.dry import DryPenalty
-from dspark.sampling.grammar import TokenAutomaton
 from dspark.sampling.logit_edits import EditState, LogitEdits, first_state
 from dspark.sampling.processors import SamplingPolicy, target_row
 from dspark.sampling.target_shards import VocabularyShards
 from tests.lab.proof.shard_steps import LogitsOnThreads, sharded_tickets
+from tests.support.token_automaton import TokenAutomaton
 
 VOCAB = 64
 SHARDS = VocabularyShards.even(VOCAB, 2)

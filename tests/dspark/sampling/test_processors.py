@@ -10,11 +10,13 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from dspark.sampling.grammar import GrammarError, TokenAutomaton
+from dspark.sampling.grammar import GrammarError
 from dspark.sampling.logit_edits import BlockStates, EditState, LogitEdits, first_state
-from dspark.sampling.processors import LogitsError, PolicyError, SamplingPolicy, greedy_token, process, target_row
+from dspark.sampling.processors import LogitsError, PolicyError, SamplingPolicy, greedy_token, target_row
 from dspark.sampling.tickets import TOTAL, target_tickets
 from tests.lab import oracle
+from tests.support.processed_logits import process
+from tests.support.token_automaton import TokenAutomaton
 
 
 def survivors(logits: np.ndarray, policy: SamplingPolicy, state: EditState | None = None) -> list[int]:

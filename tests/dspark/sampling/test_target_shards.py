@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from dspark.sampling import group_verification, processors
+from dspark.sampling import group_verification
 from dspark.sampling.block_verification import verify_block
 from dspark.sampling.dyadic import Float32s, draw, sparse_row
 from dspark.sampling.group_verification import ShardedRound, verify_rounds
@@ -29,6 +29,7 @@ from dspark.sampling.target_shards import (
 from dspark.sampling.verify import verify_match, verify_ratio
 from tests.lab.local_group import GroupError, LocalGroup
 from tests.lab.proof.shard_steps import LogitsOnThreads, sharded_tickets
+from tests.support.processed_logits import process
 
 pytestmark = pytest.mark.system
 
@@ -138,7 +139,7 @@ def turning_point(logits: Float32s, kept: int) -> tuple[float, float]:
     low, high = 0.0, 1.0
     while np.nextafter(low, 1) < high:
         middle = (low + high) / 2
-        survivors = np.count_nonzero(processors.process(logits, SamplingPolicy(1.0, 0, middle)) > -INF)
+        survivors = np.count_nonzero(process(logits, SamplingPolicy(1.0, 0, middle)) > -INF)
         low, high = (middle, high) if survivors <= kept else (low, middle)
     return low, high
 

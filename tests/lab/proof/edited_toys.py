@@ -19,14 +19,15 @@ import numpy as np
 
 from dspark.sampling.dry import DryPenalty
 from dspark.sampling.dyadic import Int64s
-from dspark.sampling.grammar import TokenAutomaton
 from dspark.sampling.logit_edits import BlockStates, EditState, LogitEdits, first_state
-from dspark.sampling.processors import SamplingPolicy, process
+from dspark.sampling.processors import SamplingPolicy
 from dspark.sampling.tickets import target_tickets
 from dspark.sampling.verify import Draws, RoundVerdict, verify_ratio
 from tests.lab import oracle
 from tests.lab.oracle import Prefix
 from tests.lab.proof.toys import SMALL, Case, Step, Toy
+from tests.support.processed_logits import process
+from tests.support.token_automaton import TokenAutomaton
 
 HALF = Fraction(1, 2)
 QUARTER = Fraction(1, 4)

@@ -28,7 +28,7 @@ from dspark.sampling.dyadic import (
     validate_reply,
 )
 from dspark.sampling.philox import Domain, Keys
-from dspark.sampling.processors import SamplingPolicy, process, target_row
+from dspark.sampling.processors import SamplingPolicy, target_row
 from dspark.sampling.target_shards import VocabularyShards
 from dspark.sampling.tickets import STANDARD, TOTAL, accepts
 from dspark.sampling.verify import sample_target_only
@@ -38,6 +38,7 @@ from tests.lab.proof.claims import Claim, FactClaim, first_difference, parts
 from tests.lab.proof.shard_steps import LogitsOnThreads, production_rank, sharded_tickets
 from tests.lab.proof.subject import Subject
 from tests.lab.proof.toys import Case, Scripted, Toy
+from tests.support.processed_logits import process
 
 COIN = STANDARD.coin
 _DOMAINS = {"acceptance": Domain.ACCEPTANCE, "correction": Domain.CORRECTION, "bonus": Domain.BONUS}

@@ -20,11 +20,12 @@ import numpy as np
 
 from dspark.sampling.dyadic import Int64s, ProposalRow, allocate, softmax64, top_indices
 from dspark.sampling.philox import Domain
-from dspark.sampling.processors import SamplingPolicy, process
+from dspark.sampling.processors import SamplingPolicy
 from dspark.sampling.tickets import TicketGrid, target_tickets
 from dspark.sampling.verify import Draws, RoundVerdict, verify_ratio
 from tests.lab import oracle
 from tests.lab.oracle import Prefix, SequenceDistribution
+from tests.support.processed_logits import process
 
 Use = tuple[Domain, int]
 Drawn = Callable[["Toy", Prefix], dict[int, Fraction]]

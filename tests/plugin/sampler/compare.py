@@ -19,7 +19,6 @@ import numpy as np
 import torch
 
 from dspark.sampling.dyadic import MASS, draw, softmax64
-from dspark.sampling.processors import process
 from dspark.sampling.tickets import TOTAL, residual
 from dspark.sampling.verify import verify_greedy
 from dspark_spark.drafting.proposals import Proposal
@@ -28,6 +27,7 @@ from tests.plugin.sampler import cases
 from tests.plugin.sampler.cases import DEPTH
 from tests.plugin.sampler.controlled import ControlledSampler, Launch, Randomness, kernels, prepare_interpreter
 from tests.plugin.sampler.random_numbers import COINS, NOISE_WORDS, exact_round, noise_word, verify_with_coins
+from tests.support.processed_logits import process
 
 WHOLE_ROUNDS = 8
 

@@ -4,7 +4,8 @@ from dataclasses import dataclass
 
 import pytest
 
-from dspark.sampling.grammar import SubstitutedToken, TokenAutomaton
+from dspark.sampling.grammar import SubstitutedToken
+from tests.support.token_automaton import TokenAutomaton
 
 
 @dataclass(frozen=True, eq=False)

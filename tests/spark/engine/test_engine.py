@@ -11,7 +11,6 @@ from typing import Any
 import pytest
 
 from dspark.models.segments import ForwardResult, Segment
-from dspark.sampling.grammar import TokenAutomaton
 from dspark.sampling.philox import Domain, Keys
 from dspark_proto import MessageType
 from dspark_spark.engine.api import EngineUnavailableError, GenerateRequest, SamplingParams
@@ -21,6 +20,7 @@ from dspark_spark.monitoring.metrics import ServerMetrics
 from tests.conftest import TinyPair
 from tests.lab import oracle
 from tests.support.rig import Parts, Reader, Rig, build_rig, load_parts, plain_settings, type_of
+from tests.support.token_automaton import TokenAutomaton
 
 PROMPT = [3, 14, 15, 92, 65, 35]
 

@@ -4,13 +4,13 @@ from dataclasses import replace
 
 import pytest
 
-from dspark.sampling.grammar import TokenAutomaton
 from dspark.startup.speculative import PromptLookupSettings
 from dspark_spark.chat.reasoning import MarkerReasoningParser, MarkerState, Phase, RequestReasoning
 from dspark_spark.chat.reasoning_budget import make_reasoning_budget, make_reopening_ban
 from dspark_spark.engine.api import GenerateRequest, SamplingParams
 from dspark_spark.http import journal
 from tests.support.rig import build_rig
+from tests.support.token_automaton import TokenAutomaton
 
 pytestmark = pytest.mark.on_packed
 PROMPT, CLOSE = [5, 6, 7], "\n</think>"

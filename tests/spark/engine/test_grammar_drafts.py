@@ -6,7 +6,7 @@ import pytest
 
 from dspark.drafters.blocks.drafter import BlockDrafter
 from dspark.drafters.kind import DraftOutput
-from dspark.sampling.grammar import GrammarSpec, TokenAutomaton
+from dspark.sampling.grammar import GrammarSpec
 from dspark.sampling.guidance import GrammarCompiler
 from dspark.sampling.logit_edits import LogitEdits, first_state
 from dspark.startup.speculative import PromptLookupSettings
@@ -17,6 +17,7 @@ from dspark_spark.engine.grammar_drafts import make_grammar_draft
 from dspark_spark.engine.pacing.early_stop import drop_useless_drafts
 from dspark_spark.engine.sequence import new_sequence
 from tests.support.rig import LENGTH, build_rig, plain_settings
+from tests.support.token_automaton import TokenAutomaton
 
 pytestmark = pytest.mark.on_packed
 

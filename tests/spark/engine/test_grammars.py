@@ -15,7 +15,7 @@ import pytest
 
 from dspark.sampling import grammar_trial, guidance
 from dspark.sampling.dyadic import sparse_row
-from dspark.sampling.grammar import GrammarError, GrammarSpec, TokenAutomaton
+from dspark.sampling.grammar import GrammarError, GrammarSpec
 from dspark.sampling.guidance import LONGEST_SOURCE, GrammarCompiler
 from dspark.sampling.processors import NothingLeftError
 from dspark.sampling.schemas.source import Schema
@@ -26,6 +26,7 @@ from dspark_spark.engine.async_engine import EngineBridge
 from dspark_spark.engine.pacing.early_stop import cut_at_forbidden_draft
 from dspark_spark.engine.sequence import new_sequence
 from tests.support.processes import wait_until
+from tests.support.token_automaton import TokenAutomaton
 
 VOCAB, EOS, OTHER_EOS = 300, 256, 257
 CALLS = GrammarSpec("lark", 'start: head /[0-9]+/ ">" /[a-z]+/\nhead[lazy]: /[a-z]*/ "<"')

@@ -8,9 +8,8 @@ import numpy as np
 import pytest
 
 from dspark.sampling.dyadic import MASS, Float32s, draw, sparse_row
-from dspark.sampling.grammar import TokenAutomaton
 from dspark.sampling.philox import Domain
-from dspark.sampling.processors import LogitsError, process
+from dspark.sampling.processors import LogitsError
 from dspark.sampling.tickets import STANDARD, TOTAL, target_tickets
 from dspark.startup.speculative import RejectionMethod
 from dspark_proto import Lane
@@ -21,6 +20,8 @@ from dspark_spark.engine.api import GenerateRequest, SamplingParams
 from dspark_spark.engine.sequence import Sequence, make_initial_edits, sampling_policy
 from dspark_spark.engine.text import TextStream
 from tests.lab import oracle
+from tests.support.processed_logits import process
+from tests.support.token_automaton import TokenAutomaton
 
 VOCAB = 12
 PROMPT = (3, 3, 7)
