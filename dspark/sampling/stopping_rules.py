@@ -41,28 +41,18 @@ class StepLoad(NamedTuple):
     rows: int
 
 
-@dataclass(frozen=True, slots=True)
-class PastRound:
-    """The numbers of drafts that an earlier round of a request has verified and accepted."""
-
-    verified: int
-    accepted: int
-
-
 class StoppingRuleInput(NamedTuple):
     """All that a stopping rule may look at when it decides on one draft.
 
     `request` and `position` identify the draft, and positions count from 1. `confidences` are c_1 .. c_position of this
-    request, each a function of the drafts before it, and `survival` is their product. `history` holds the request's
-    earlier rounds, oldest first. `load` is the step without drafts. `admitted` counts the drafts taken so far, over all
-    requests, and `expected` is the sum of their survivals.
+    request, each a function of the drafts before it, and `survival` is their product. `load` is the step without
+    drafts. `admitted` counts the drafts taken so far, over all requests, and `expected` is the sum of their survivals.
     """
 
     request: int
     position: int
     confidences: tuple[Number, ...]
     survival: Number
-    history: tuple[PastRound, ...]
     load: StepLoad
     admitted: int
     expected: Number
@@ -179,12 +169,7 @@ class EarlyStop:
         return depth
 
 
-def admit(
-    rule: StoppingRule,
-    confidences: Sequence[Sequence[Number]],
-    load: StepLoad,
-    histories: Sequence[tuple[PastRound, ...]] = (),
-) -> list[int]:
+def admit(rule: StoppingRule, confidences: Sequence[Sequence[Number]], load: StepLoad) -> list[int]:
     """Return the depth of every request, by offering the drafts to a stopping rule in order of descending survival.
 
     A request's next draft is offered once its previous draft has been admitted. A refusal ends the request's round.
@@ -192,7 +177,6 @@ def admit(
     Args:
         confidences: per request, c_1 .. c_k of its drafted positions, in [0, 1]; c_i computed from x_<i and nothing
             later. Confidences after a refused draft are not read.
-        histories: earlier rounds per request; none when empty.
 
     Raises:
         ValueError: a confidence outside [0, 1].
@@ -206,9 +190,8 @@ def admit(
         negated_survival, position, request = heapq.heappop(frontier)
         survival = -negated_survival
         visible_confidences = tuple(confidences[request][:position])
-        history = histories[request] if histories else ()
         visible = StoppingRuleInput(
-            request, position, visible_confidences, survival, history, load, admitted_count, expected_accepted
+            request, position, visible_confidences, survival, load, admitted_count, expected_accepted
         )
         if not rule.admits(visible):
             continue

@@ -19,7 +19,6 @@ from dspark.sampling.stopping_rules import (
     EarlyStop,
     FixedBudget,
     Number,
-    PastRound,
     StepCurve,
     StepLoad,
     StoppingRule,
@@ -169,28 +168,29 @@ def test_a_stopped_round_is_the_oracles(head: Confidence) -> None:
 class AsLastTime:
     """One more draft than the last round accepted; one when there was none."""
 
+    last_accepted: int
+
     def admits(self, visible: StoppingRuleInput) -> bool:
-        last = visible.history[-1].accepted if visible.history else 0
-        return visible.position <= last + 1
+        return visible.position <= self.last_accepted + 1
 
 
 def test_a_rule_over_past_outcomes_keeps_the_joint_law() -> None:
     """The state of the composition is (prefix, outcome of the round before)."""
 
     @cache
-    def law(prefix: Prefix, past: tuple[PastRound, ...]) -> SequenceDistribution:
+    def law(prefix: Prefix, last_accepted: int) -> SequenceDistribution:
         if len(prefix) >= 3:
             return {prefix[:3]: Fraction(1)}
         found: SequenceDistribution = {}
         for case, share in proposals(PLAIN, prefix, 2):
-            (depth,) = admit(AsLastTime(), [confidences_of(case, overlap)], ALONE, [past])
+            (depth,) = admit(AsLastTime(last_accepted), [confidences_of(case, overlap)], ALONE)
             for verdict, chance in verdicts(cut_to(case, depth)).items():
                 emitted = (*prefix, *case.tokens[: verdict.accepted], verdict.token)
-                for tokens, rest in law(emitted, (PastRound(depth, verdict.accepted),)).items():
+                for tokens, rest in law(emitted, verdict.accepted).items():
                     found[tokens] = found.get(tokens, Fraction(0)) + share * chance * rest
         return found
 
-    assert law((), ()) == oracle.ancestral_distribution(PLAIN.p, 3)
+    assert law((), 0) == oracle.ancestral_distribution(PLAIN.p, 3)
 
 
 # -- appendix A ------------------------------------------------------------------------------------------------
@@ -379,14 +379,12 @@ def test_a_rule_sees_a_position_only_after_the_one_before_it_was_admitted() -> N
     half = Fraction(1, 2)
     chains = [Guarded([half, 1, half]), Guarded([Fraction(3, 4), half, 1])]
     spy = Spy(lambda v: (v.request, v.position) in [(1, 1), (0, 1), (0, 2)])
-    past = [(PastRound(3, 1),), ()]
-    assert admit(spy, chains, StepLoad(2, 5), past) == [2, 1]
+    assert admit(spy, chains, StepLoad(2, 5)) == [2, 1]
     assert [(v.request, v.position) for v in spy.seen] == [(1, 1), (0, 1), (0, 2), (1, 2), (0, 3)]
     assert [v.survival for v in spy.seen] == [Fraction(3, 4), half, half, Fraction(3, 8), Fraction(1, 4)]
     assert [v.confidences for v in spy.seen][2:] == [(half, 1), (Fraction(3, 4), half), (half, 1, half)]
     assert [v.admitted for v in spy.seen] == [0, 1, 2, 3, 3]
     assert [v.expected for v in spy.seen] == [0, Fraction(3, 4), Fraction(5, 4), Fraction(7, 4), Fraction(7, 4)]
-    assert [v.history for v in spy.seen] == [past[v.request] for v in spy.seen]
     assert {v.load for v in spy.seen} == {StepLoad(2, 5)}
     assert [chain.furthest for chain in chains] == [2, 1]
 
