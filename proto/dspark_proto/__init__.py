@@ -41,108 +41,29 @@ transitions are tables in ``states``. Both sides apply the same rules from ``slo
 ``messages``, ``frame`` and ``rows`` turn values into bytes and back.
 """
 
-# ruff: noqa: F405
-
 from importlib import import_module
 from importlib.util import find_spec
 from typing import TYPE_CHECKING
-
-__all__ = (
-    "CONFIDENCE_MAX",
-    "DIGEST_BYTES",
-    "EMPTY_DIGEST",
-    "FINAL_NORM",
-    "MAJOR",
-    "MINOR",
-    "NO_COMMIT",
-    "SLOT_NONE",
-    "WIRE_VERSION",
-    "Accepted",
-    "Authentication",
-    "Buffer",
-    "Capability",
-    "Cause",
-    "Checksum",
-    "Compatibility",
-    "ContextArrived",
-    "ContextSend",
-    "CreditGranted",
-    "DraftLayout",
-    "DrafterConnection",
-    "DrafterEvent",
-    "DrafterState",
-    "Draining",
-    "Dtype",
-    "ErrorCode",
-    "Frame",
-    "HelloParameters",
-    "HelloReceived",
-    "Key",
-    "Lane",
-    "Lease",
-    "LeaseState",
-    "LocalProtocolError",
-    "MessageType",
-    "Mismatch",
-    "Negotiated",
-    "PeerError",
-    "PeerSilent",
-    "PongReceived",
-    "Precision",
-    "Prefix",
-    "ProposalReady",
-    "ProtocolError",
-    "Rejected",
-    "RemoteProtocolError",
-    "ReplyLayout",
-    "RngAbi",
-    "Scope",
-    "SemanticId",
-    "SlotCancelled",
-    "SlotClosed",
-    "SlotCommitted",
-    "SlotFailed",
-    "SlotOpened",
-    "SlotReset",
-    "SlotState",
-    "Staging",
-    "StatsReceived",
-    "StepArrived",
-    "StepFailed",
-    "StepItem",
-    "StepTimedOut",
-    "SupportPolicy",
-    "VerifierConnection",
-    "VerifierEvent",
-    "VerifierId",
-    "VerifierState",
-    "WireVersion",
-    "body_checksum",
-    "crc32c",
-    "decode_canonical",
-    "decode_frame",
-    "encode_canonical",
-    "encode_frame",
-    "encode_frame_into",
-    "extend_digest",
-    "prefix_digest",
-    "read_prefix",
-    "spoken_versions",
-)
 
 # Every process of dspark begins by importing a subpackage, and would otherwise wait for the whole protocol.
 if TYPE_CHECKING:
     from ._exports import *  # noqa: F403
 else:
 
+    def _public_names() -> dict[str, object]:
+        exports = import_module("._exports", __name__)
+        return {name: value for name, value in vars(exports).items() if not name.startswith("_")}
+
     def __getattr__(name: str) -> object:
-        """Import a public name, or a submodule such as `messages`, at its first use."""
-        if name in __all__:
-            globals()[name] = getattr(import_module("._exports", __name__), name)
-            return globals()[name]
+        """Import a submodule such as `messages`, a public name or `__all__`, at its first use."""
         if name.isidentifier() and not name.startswith("_") and find_spec(f".{name}", __name__):
             return import_module(f".{name}", __name__)
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        if name == "__all__" or not name.startswith("_"):
+            public_names = _public_names()
+            globals().update(public_names, __all__=tuple(public_names))
+        if name not in globals():
+            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        return globals()[name]
 
     def __dir__() -> list[str]:
-        return [*globals(), *__all__]
+        return [*globals(), *_public_names()]
