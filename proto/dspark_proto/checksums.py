@@ -8,20 +8,10 @@ from collections.abc import Callable, Sequence
 from typing import Final
 
 import xxhash
-from crc32c import crc32c
+from crc32c import crc32c as crc32c
 
 from .buffers import Buffer
 from .registry import Checksum
-
-__all__ = (
-    "BODY_CHECKSUMS",
-    "BODY_CHECKSUM_BYTES",
-    "NO_CHECKSUM",
-    "body_checksum",
-    "crc32c",
-    "pieces_checksum",
-    "xxh3_64_bytes",
-)
 
 BODY_CHECKSUM_BYTES: Final = 8
 NO_CHECKSUM: Final = bytes(BODY_CHECKSUM_BYTES)

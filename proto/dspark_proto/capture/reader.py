@@ -5,9 +5,8 @@ Reading stops at the first record that is damaged or *torn* (cut short). A kille
 """
 
 from collections.abc import Iterator
+from contextlib import AbstractContextManager
 from pathlib import Path
-from types import TracebackType
-from typing import Self
 
 from ..checksums import crc32c
 from .records import (
@@ -22,7 +21,7 @@ from .records import (
 )
 
 
-class CaptureReader:
+class CaptureReader(AbstractContextManager["CaptureReader"]):
     """An open capture. Iterating over it yields each record once, as an :class:`Entry`, in the order of writing.
 
     ``ending`` says why reading has stopped before the end of the file, and is otherwise empty.
@@ -72,12 +71,7 @@ class CaptureReader:
     def close(self) -> None:
         self._file.close()
 
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         self.close()
 
 

@@ -7,9 +7,9 @@ unbuffered, so killing the process damages at most the last record. A writer is 
 import os
 import time
 from collections.abc import Callable
+from contextlib import AbstractContextManager
 from pathlib import Path
-from types import TracebackType
-from typing import Final, Self
+from typing import Final
 
 from .. import system
 from ..buffers import Buffer
@@ -18,7 +18,7 @@ from .records import NOTE_BYTES_MAX, Description, Direction, EntryKind, Transpor
 CAPTURE_BYTES_MAX: Final = 2**30
 
 
-class CaptureWriter:
+class CaptureWriter(AbstractContextManager["CaptureWriter"]):
     """Creates a capture at ``path``. ``tool`` and ``comment`` go into its header.
 
     ``clock`` gives monotonic nanoseconds, and the records' times count from the capture's creation.
@@ -74,10 +74,5 @@ class CaptureWriter:
             os.close(self._descriptor)
             self._descriptor = -1
 
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         self.close()

@@ -12,9 +12,9 @@ import subprocess
 import tempfile
 import time
 from collections.abc import Sequence
+from contextlib import AbstractContextManager
 from enum import StrEnum
-from types import TracebackType
-from typing import Final, Self
+from typing import Final
 
 from .messages import LENGTH_BYTES, Object, PipeError, decode_length, encode_message, parse_message
 
@@ -41,7 +41,7 @@ class TesteeError(Exception):
         self.failure = failure
 
 
-class PipeProcess:
+class PipeProcess(AbstractContextManager["PipeProcess"]):
     """The testee's process, which the first call of ``ask`` starts. ``command`` is run without a shell.
 
     ``ask`` raises ``OSError`` if the command cannot be started.
@@ -147,10 +147,5 @@ class PipeProcess:
         self.stop()
         self._stderr.close()
 
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         self.close()

@@ -11,10 +11,10 @@ from typing import Final
 
 from ..frame import encode_frame
 from ..negotiation import hello_message
+from ..transports import open_client
 from ..transports.endpoint import ZEROMQ_TCP, parse_address
 from ..transports.secret_keys import derive_key
 from ..transports.tls_identity import TlsIdentity, authority_certificate
-from .open_transport import open_client
 from .testees import RemoteDrafter
 
 _WAIT_MS: Final = 1000

@@ -9,8 +9,8 @@ from typing import Final
 
 from ..buffers import Buffer
 from ..placement import Place
-from ..transports import PeerFrame
-from .open_transport import LOOPBACK, open_client, open_server
+from ..transports import PeerFrame, open_client, open_server
+from .open_transport import LOOPBACK
 from .verdicts import Unreachable
 
 _POLL_MS: Final = 2

@@ -7,9 +7,8 @@ import socket
 from contextlib import suppress
 from typing import Final
 
-from ..transports import ClientTransport, ServerTransport, opening
+from ..transports import opening
 from ..transports.endpoint import TLS_TCP, parse_address
-from ..transports.security import NO_SECURITY, Security
 from .verdicts import Unreachable
 
 LOOPBACK: Final = {
@@ -78,17 +77,7 @@ def why_unavailable(transport: str) -> str:
     if transport not in LOOPBACK:
         return "unknown"
     try:
-        open_server(LOOPBACK[transport]).close()
+        opening.open_server(LOOPBACK[transport]).close()
     except Exception as error:  # whatever keeps a transport from opening is a reason to report
         return f"{type(error).__name__}: {error}"
     return ""
-
-
-def open_client(address: str, security: Security = NO_SECURITY) -> ClientTransport:
-    """Connect to a drafter."""
-    return opening.open_client(address, security)
-
-
-def open_server(address: str, security: Security = NO_SECURITY) -> ServerTransport:
-    """Listen at ``address``. Any interface but loopback needs a secret, CURVE keys or TLS certificates."""
-    return opening.open_server(address, security)

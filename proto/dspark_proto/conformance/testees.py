@@ -9,12 +9,13 @@ from dataclasses import replace
 from typing import Protocol
 
 from ..facts_file import Facts
+from ..transports import open_client, open_server
 from ..transports.inproc import InprocServer
 from ..transports.security import NO_SECURITY, Security
 from .clock import RealClock, VirtualClock
 from .links import ClientLink, ServerLink, TesteeLink
 from .lockstep import LockstepServer
-from .open_transport import STREAMS, open_client, open_server, transport_of
+from .open_transport import STREAMS, transport_of
 from .peers import DrafterHost, MachineHost, PeerMachine, VerifierHost
 from .record import Role
 

@@ -28,8 +28,6 @@ MEMORY = "memory"
 """The service of a guest that lends its memory, which is the RPC server of llama.cpp."""
 COMPUTE = "compute"
 """The service of a guest that can be a tensor-parallel rank of the target."""
-SPEED_BATCH_TOKENS: Final = 6
-"""The tokens of the pass that `DraftSpeed.batch_pass_us` times, as many as a worker typically prepares at once."""
 
 StreamId = Annotated[int, Field(ge=1, lt=2**32)]
 Share = Annotated[bytes, Field(min_length=33, max_length=33)]
