@@ -62,11 +62,11 @@ MESSAGES: Final[dict[MessageType, type[Message]]] = {
 
 
 @dataclass(frozen=True, slots=True)
-class Frame:
+class Frame[M: Message = Message]:
     """A decoded frame; ``bodies`` are views into the buffer that it was decoded from."""
 
     prefix: Prefix
-    message: Message
+    message: M
     bodies: tuple[memoryview, ...]
 
 

@@ -6,11 +6,12 @@ itself; the bugs are in `mutants`. Most filters let a frame that does not decode
 
 from collections.abc import Callable
 from dataclasses import replace
-from typing import Any
+from typing import Any, cast
 
 from ..bodies import describe
 from ..checksums import body_checksum
 from ..errors import ProtocolError
+from ..facts_file import Facts
 from ..frame import Frame, decode_frame, encode_frame
 from ..hello import Reject
 from ..messages import Completion, ErrorMessage, Message, Row, Stats, Step, StepItem
@@ -19,12 +20,14 @@ from ..registry import ErrorCode, Representation
 from ..rows import ReplyLayout
 from ..states import SlotState
 from .blocks import EditableReply
-from .facts import reference_facts, verifier_parameters
+from .facts import drafter_parameters, reference_facts, verifier_parameters
 from .forge import TYPE_BYTE
+from .reference_drafter import ReferenceDrafter
 from .reference_verifier import ReferenceVerifier
 
 VOCAB_SIZE = 1000
 """The vocabulary size of the reference peers."""
+_DEFAULT_FACTS = reference_facts()
 
 
 Filter = Callable[["FilteredPeer", bytes], list[bytes]]
@@ -73,8 +76,18 @@ def make_reference_verifier() -> ReferenceVerifier:
     return ReferenceVerifier(verifier_parameters(reference_facts()))
 
 
-def make_filtered_verifier(incoming: Filter | None = None, outgoing: Filter | None = None) -> FilteredPeer:
-    return FilteredPeer(make_reference_verifier(), incoming, outgoing)
+def filtered_verifier(
+    incoming: Filter | None = None, outgoing: Filter | None = None, facts: Facts = _DEFAULT_FACTS
+) -> Callable[[], FilteredPeer]:
+    """Return a factory of reference verifiers behind these filters."""
+    return lambda: FilteredPeer(ReferenceVerifier(verifier_parameters(facts)), incoming, outgoing)
+
+
+def filtered_drafter(
+    incoming: Filter | None = None, outgoing: Filter | None = None, facts: Facts = _DEFAULT_FACTS
+) -> Callable[[], FilteredPeer]:
+    """Return a factory of reference drafters behind these filters."""
+    return lambda: FilteredPeer(ReferenceDrafter(drafter_parameters(facts)), incoming, outgoing)
 
 
 def repairing(repair: Callable[[bytes], bytes]) -> Filter:
@@ -100,18 +113,18 @@ def reencode(frame: Frame, message: Message | None = None, key: Key | None = Non
     return bytes(encode_frame(message or frame.message, key or frame.prefix.key, frame.bodies))
 
 
-Edit = Callable[[FilteredPeer, Frame], "bytes | list[bytes] | None"]
+type Edit[M: Message] = Callable[[FilteredPeer, Frame[M]], bytes | list[bytes] | None]
 """Returns the frame or frames that replace a decoded frame, or None to leave it unchanged."""
 
 
-def on_message(kind: type[Message], edit: Edit) -> Filter:
+def on_message[M: Message](kind: type[M], edit: Edit[M]) -> Filter:
     """Return a filter that applies `edit` to the frames of one message type."""
 
     def apply(peer: FilteredPeer, raw: bytes) -> list[bytes]:
         frame = try_decode(raw)
         if frame is None or not isinstance(frame.message, kind):
             return [raw]
-        replacement = edit(peer, frame)
+        replacement = edit(peer, cast("Frame[M]", frame))
         if replacement is None:
             return [raw]
         return replacement if isinstance(replacement, list) else [replacement]
@@ -142,9 +155,8 @@ def set_fields(kind: type[Message], **values: Any) -> Filter:
 def edit_step_items(change: Callable[[FilteredPeer, StepItem], dict[str, Any]]) -> Filter:
     """Return a filter that overwrites fields of each STEP item, and updates the frame's key if there is only one."""
 
-    def edit(peer: FilteredPeer, frame: Frame) -> bytes:
+    def edit(peer: FilteredPeer, frame: Frame[Step]) -> bytes:
         step = frame.message
-        assert isinstance(step, Step)
         new_items = tuple(replace(item, **change(peer, item)) for item in step.items)
         first_item = new_items[0]
         key = Key(first_item.slot, first_item.generation, first_item.round) if len(new_items) == 1 else frame.prefix.key

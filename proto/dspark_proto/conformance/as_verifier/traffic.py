@@ -6,6 +6,7 @@ context rows that the verifier may send. A PONG with nonce 0 is an unsolicited c
 
 import math
 from collections.abc import Sequence
+from typing import cast
 
 from ...buffers import Buffer
 from ...errors import ProtocolError
@@ -69,17 +70,16 @@ class VerifierSideTraffic:
             return False
         return True
 
-    def expect(self, kind: type[Message], what: str = "") -> tuple[Frame, bytes]:
+    def expect[M: Message](self, kind: type[M], what: str = "") -> tuple[Frame[M], bytes]:
         """Return the next frame, and require that it is of type ``kind``."""
         frame, raw = self.next_frame(what or kind.NAME)
         if not isinstance(frame.message, kind):
             raise CaseFailed(what or kind.NAME, describe_frame(frame), actual_frame=raw)
-        return frame, raw
+        return cast("Frame[M]", frame), raw
 
     def expect_message[M: Message](self, kind: type[M], what: str = "") -> tuple[M, bytes]:
         """Return the message of the next frame and the frame's bytes, and require that it is of type ``kind``."""
         frame, raw = self.expect(kind, what)
-        assert isinstance(frame.message, kind)
         return frame.message, raw
 
     def reply_has_drafts(self) -> bool:

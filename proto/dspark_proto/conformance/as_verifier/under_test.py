@@ -228,7 +228,6 @@ class DrafterHarness(CaseHarness):
         """Require that the next frame is an ERROR with this code and key, and at least this scope."""
         frame, raw = self.wire.expect(ErrorMessage, f"ERROR {code.name}")
         error = frame.message
-        assert isinstance(error, ErrorMessage)
         if error.code is not code:
             raise WrongCode(f"ERROR {code.name}", f"ERROR {error.code.name}", actual_frame=raw)
         expect_equal("ERROR key", key, frame.prefix.key, raw)

@@ -11,10 +11,8 @@ from typing import Any
 from ...frame import Frame
 from ...messages import Context
 from ...registry import BodyKind
-from ..facts import drafter_parameters, reference_facts
-from ..filters import Filter, FilteredPeer, on_message, slot_of
+from ..filters import FilteredPeer, filtered_drafter, on_message, slot_of
 from ..record import Role
-from ..reference_drafter import ReferenceDrafter
 from .mutant import Mutant
 
 
@@ -45,13 +43,9 @@ def _forget_digest(peer: FilteredPeer, frame: Frame) -> None:
         slot.digest = None
 
 
-def _make_drafter(incoming: Filter) -> FilteredPeer:
-    return FilteredPeer(ReferenceDrafter(drafter_parameters(reference_facts())), incoming)
-
-
 def bare_mutants() -> list[Mutant]:
     return [
-        Mutant(f"{Role.DRAFTER}-bare-{name}", Role.DRAFTER, bug, partial(_make_drafter, on_message(Context, edit)))
+        Mutant(f"{Role.DRAFTER}-bare-{name}", Role.DRAFTER, bug, filtered_drafter(on_message(Context, edit)))
         for name, bug, edit in (
             ("claimed", "refuses bare tokens that it has agreed on", partial(_override_negotiated, bare_tokens=False)),
             ("always", "accepts bare tokens without the capability", partial(_override_negotiated, bare_tokens=True)),

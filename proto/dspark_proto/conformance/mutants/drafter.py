@@ -28,12 +28,12 @@ from ..drafted_rows import one_hot, pack
 from ..facts import drafter_parameters, reference_facts
 from ..filters import (
     VOCAB_SIZE,
-    Filter,
     FilteredPeer,
     FilterTable,
     edit_fields,
     edit_reply_bytes,
     edit_rows,
+    filtered_drafter,
     has_type,
     on_message,
     reencode,
@@ -94,10 +94,9 @@ def _reorder_pongs(peer: FilteredPeer, frame: Frame) -> list[bytes]:
     return frames
 
 
-def _split_reply_by_token(peer: FilteredPeer, frame: Frame) -> list[bytes] | None:
+def _split_reply_by_token(peer: FilteredPeer, frame: Frame[Row]) -> list[bytes] | None:
     """Split a reply into several ROWs if its first token is even, so that frame lengths leak what was drafted."""
     row = frame.message
-    assert isinstance(row, Row)
     first_token = int.from_bytes(bytes(frame.bodies[0][:4]), "little")
     if first_token % 2 or row.depth < 2:
         return None
@@ -352,10 +351,6 @@ _OUTGOING += tuple(
 )
 
 
-def _make_filtered(incoming: Filter | None = None, outgoing: Filter | None = None) -> FilteredPeer:
-    return FilteredPeer(_make_reference(), incoming, outgoing)
-
-
 _MODIFIED_DRAFTERS: MutantTable = (
     (
         "draws-by-generation",
@@ -390,14 +385,12 @@ def drafter_mutants() -> list[Mutant]:
             f"drafter-{name}",
             Role.DRAFTER,
             bug,
-            partial(_make_filtered, incoming=change, outgoing=outgoing_by_name.get(name)),
+            filtered_drafter(incoming=change, outgoing=outgoing_by_name.get(name)),
         )
         for name, bug, change in (*INCOMING, *drafter_rare.INCOMING, *drafter_edges.INCOMING)
     ]
     mutants += [
-        Mutant(
-            f"drafter-{name}", Role.DRAFTER, bug, partial(_make_filtered, incoming=_remember_session, outgoing=change)
-        )
+        Mutant(f"drafter-{name}", Role.DRAFTER, bug, filtered_drafter(incoming=_remember_session, outgoing=change))
         for name, bug, change in (*_OUTGOING, *drafter_rare.OUTGOING, *drafter_edges.OUTGOING)
     ]
     tables = (drafter_silence.MUTANTS, drafter_version.MUTANTS, drafter_draws.MUTANTS)

@@ -40,8 +40,7 @@ def _free_slots_on_bad_hello(peer: FilteredPeer, raw: bytes) -> list[bytes]:
     return [raw]
 
 
-def _replace_reject_with_error(peer: FilteredPeer, frame: Frame) -> bytes | None:
-    assert isinstance(frame.message, Reject)
+def _replace_reject_with_error(peer: FilteredPeer, frame: Frame[Reject]) -> bytes | None:
     error = ErrorMessage(ErrorCode.BAD_FIELD, Scope.CONNECTION, 0, "HELLO")
     return bytes(encode_frame(error)) if frame.message.code is error.code else None
 
@@ -51,9 +50,8 @@ def _clear_counters(peer: FilteredPeer, frame: Frame) -> None:
     counters.update(dict.fromkeys(counters, 0))
 
 
-def _obey_error(peer: FilteredPeer, frame: Frame) -> None:
+def _obey_error(peer: FilteredPeer, frame: Frame[ErrorMessage]) -> None:
     """Free all slots when the verifier's ERROR has the scope CONNECTION, although it should only be counted."""
-    assert isinstance(frame.message, ErrorMessage)
     if frame.message.scope is Scope.CONNECTION:
         peer.inner.connection._slots.retire()
 
@@ -76,9 +74,8 @@ def _share_generations(group_of: Callable[[FilteredPeer, Frame], Any]) -> Filter
     return on_message(Open, edit)
 
 
-def _fail_slot_owner(peer: FilteredPeer, frame: Frame) -> None:
+def _fail_slot_owner(peer: FilteredPeer, frame: Frame[ErrorMessage]) -> None:
     """Make a slot's current request fail when another request's OPEN of that slot is refused."""
-    assert isinstance(frame.message, ErrorMessage)
     slot = slot_of(peer, frame.prefix.slot)
     if frame.message.where in ("OPEN.lane", "OPEN.support") and slot.state is SlotState.READY:
         slot.state = SlotState.DORMANT
@@ -95,17 +92,15 @@ def _drop_duplicate_item(peer: FilteredPeer, raw: bytes) -> list[bytes]:
     return [raw]
 
 
-def _clear_batch_key(peer: FilteredPeer, frame: Frame) -> bytes | None:
+def _clear_batch_key(peer: FilteredPeer, frame: Frame[Step]) -> bytes | None:
     """Remove the key from the header of a STEP with several items, which must not have a key."""
-    assert isinstance(frame.message, Step)
     return reencode(frame, key=NO_KEY) if len(frame.message.items) > 1 else None
 
 
 def _skip_credit_charge(when: Callable[[Any, Any, int], bool]) -> Filter:
     """Return a filter that cancels the credit charge of a CONTEXT for which `when(slot, credit, rows)` holds."""
 
-    def edit(peer: FilteredPeer, frame: Frame) -> None:
-        assert isinstance(frame.message, Context)
+    def edit(peer: FilteredPeer, frame: Frame[Context]) -> None:
         slot = slot_of(peer, frame.prefix.slot)
         credit = peer.inner.connection._credit
         rows = frame.message.rows

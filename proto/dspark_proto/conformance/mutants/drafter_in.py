@@ -143,9 +143,8 @@ def _close_before_open(peer: FilteredPeer, frame: Frame) -> list[bytes] | None:
     return [close_frame, reencode(frame, key=Key(slot.index, frame.prefix.generation + 2))]
 
 
-def _repair_context_position(peer: FilteredPeer, frame: Frame) -> bytes | None:
+def _repair_context_position(peer: FilteredPeer, frame: Frame[Context]) -> bytes | None:
     slot = slot_of(peer, frame.prefix.slot)
-    assert isinstance(frame.message, Context)
     return reencode(frame, replace(frame.message, first_position=slot.context_end)) if slot is not None else None
 
 
@@ -184,10 +183,9 @@ def _repair_round(peer: FilteredPeer, item: StepItem) -> dict[str, Any]:
     return {"round": slot.round + 1} if is_stale else {}
 
 
-def _replay_first_step(peer: FilteredPeer, frame: Frame) -> bytes | None:
+def _replay_first_step(peer: FilteredPeer, frame: Frame[Step]) -> bytes | None:
     """Replace a STEP with the first STEP that had its key, so that it gets the cached reply whatever it asks for."""
     step = frame.message
-    assert isinstance(step, Step)
     first_step = peer.memory.setdefault(frame.prefix.key, reencode(frame))
     return bytes(first_step) if len(step.items) == 1 else None
 
@@ -201,10 +199,9 @@ def _repair_key(peer: FilteredPeer, raw: bytes) -> list[bytes]:
     return [reencode(frame, key=Key(item.slot, item.generation, item.round))]
 
 
-def _keep_first_item(peer: FilteredPeer, frame: Frame) -> bytes | None:
+def _keep_first_item(peer: FilteredPeer, frame: Frame[Step]) -> bytes | None:
     """Drop all items of a batched STEP except the first."""
     step = frame.message
-    assert isinstance(step, Step)
     if len(step.items) < 2:
         return None
     item = step.items[0]
@@ -212,10 +209,9 @@ def _keep_first_item(peer: FilteredPeer, frame: Frame) -> bytes | None:
     return bytes(encode_frame(Step((item,), step.bodies[:1]), key, frame.bodies[:1]))
 
 
-def _replay_accept(peer: FilteredPeer, frame: Frame) -> list[bytes]:
+def _replay_accept(peer: FilteredPeer, frame: Frame[Hello]) -> list[bytes]:
     """Answer a repeated HELLO with the old ACCEPT, so that the drafter does not free its slots."""
     hello = frame.message
-    assert isinstance(hello, Hello)
     if peer.memory.get("hello") == hello.epoch and peer.inner.connection.negotiated is not None:
         peer.inject.append(bytes(encode_frame(replace(peer.memory["accept"], serial=hello.serial))))
         return []

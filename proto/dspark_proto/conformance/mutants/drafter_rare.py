@@ -39,10 +39,9 @@ FRAMES_PER_POLL = 4
 """The number of frames that the mutant with a small read buffer can receive in one poll."""
 
 
-def _echo_previous_position(peer: FilteredPeer, frame: Frame) -> bytes | None:
+def _echo_previous_position(peer: FilteredPeer, frame: Frame[Completion]) -> bytes | None:
     """Make COMPLETION name the previous round's position, from the third round of a generation on."""
     completion = frame.message
-    assert isinstance(completion, Completion)
     position_by_round = peer.memory.setdefault((frame.prefix.slot, frame.prefix.generation), {})
     position_by_round[frame.prefix.round] = completion.anchor_position
     earlier = sorted(position for number, position in position_by_round.items() if number < frame.prefix.round)
@@ -89,9 +88,8 @@ def _drop_after(kind: MessageType, max_frames: int) -> Filter:
     return apply
 
 
-def _echo_pong(peer: FilteredPeer, frame: Frame) -> None:
+def _echo_pong(peer: FilteredPeer, frame: Frame[Pong]) -> None:
     pong = frame.message
-    assert isinstance(pong, Pong)
     peer.inject.append(bytes(encode_frame(pong)))
 
 
@@ -121,11 +119,10 @@ def _report_sparse_size(peer: FilteredPeer, accept: Accept) -> dict[str, Any]:
     return {"reply_bytes": sparse_reply_bytes(accept.max_depth, accept.max_support)} if accept.capabilities else {}
 
 
-def _count_refused_rows(peer: FilteredPeer, frame: Frame) -> None:
+def _count_refused_rows(peer: FilteredPeer, frame: Frame[Context]) -> None:
     """Count the rows that the drafter will refuse because they do not continue the context."""
     context = frame.message
     slot = slot_of(peer, frame.prefix.slot)
-    assert isinstance(context, Context)
     if slot is not None and context.first_position != slot.context_end:
         peer.memory["lost"] = peer.memory.get("lost", 0) + context.rows
 

@@ -9,7 +9,6 @@ Each mutant filters the frames of a correct drafter. A filter that repairs an in
 
 from collections.abc import Callable
 from dataclasses import replace
-from functools import partial
 from hashlib import sha256
 from typing import Any
 
@@ -25,10 +24,19 @@ from ...rows import ReplyLayout
 from .. import repairs
 from ..blocks import EditableReply
 from ..drafted_rows import one_hot, pack
-from ..facts import drafter_parameters, reference_facts
-from ..filters import VOCAB_SIZE, Filter, FilteredPeer, FilterTable, edit_fields, on_message, reencode, try_decode
+from ..facts import reference_facts
+from ..filters import (
+    VOCAB_SIZE,
+    Filter,
+    FilteredPeer,
+    FilterTable,
+    edit_fields,
+    filtered_drafter,
+    on_message,
+    reencode,
+    try_decode,
+)
 from ..forge import MAJOR_BYTE, patch_prefix, sparse_reply_bytes
-from ..reference_drafter import ReferenceDrafter
 from .mutant import MutantTable
 
 V1 = int(WireVersion.V1_0)
@@ -48,8 +56,7 @@ def _edit_v1_accept(changes: Callable[[Accept], dict[str, Any]]) -> Filter:
     return edit_fields(Accept, lambda peer, accept: changes(accept) if accept.wire_version == V1 else {})
 
 
-def _remember_capabilities(peer: FilteredPeer, frame: Frame) -> None:
-    assert isinstance(frame.message, Hello)
+def _remember_capabilities(peer: FilteredPeer, frame: Frame[Hello]) -> None:
     peer.memory["capabilities"] = frame.message.capabilities & Capability.DENSE_ROWS.mask
 
 
@@ -98,8 +105,7 @@ def _stick_to_version(version: WireVersion) -> Filter:
     return edit_fields(Hello, change)
 
 
-def _note_version(peer: FilteredPeer, frame: Frame) -> None:
-    assert isinstance(frame.message, Hello)
+def _note_version(peer: FilteredPeer, frame: Frame[Hello]) -> None:
     _LAST_HELLO["version"] = max(frame.message.wire_versions)
 
 
@@ -182,10 +188,6 @@ def _accept_v1_prefix(peer: FilteredPeer, raw: bytes) -> list[bytes]:
     return [patch_prefix(raw, "major", 2) if is_v1 else raw]
 
 
-def _make_filtered(incoming: Filter | None = None, outgoing: Filter | None = None) -> FilteredPeer:
-    return FilteredPeer(ReferenceDrafter(drafter_parameters(reference_facts())), incoming, outgoing)
-
-
 _INCOMING: FilterTable = (
     ("v1-any-lanes", "does not compare the lanes of version 1", _repair_compat_field("lanes", _GREEDY_LANE_MASK)),
     ("v1-any-major", "does not compare the wire major of version 1", _repair_compat_field("wire_major", 1)),
@@ -210,16 +212,16 @@ _OUTGOING: FilterTable = (
 )
 
 MUTANTS: MutantTable = (
-    *((name, bug, partial(_make_filtered, incoming=change)) for name, bug, change in _INCOMING),
-    *((name, bug, partial(_make_filtered, outgoing=change)) for name, bug, change in _OUTGOING),
+    *((name, bug, filtered_drafter(incoming=change)) for name, bug, change in _INCOMING),
+    *((name, bug, filtered_drafter(outgoing=change)) for name, bug, change in _OUTGOING),
     (
         "v1-capabilities",
         "has capabilities in version 1",
-        partial(_make_filtered, on_message(Hello, _remember_capabilities), edit_fields(Accept, _echo_capabilities)),
+        filtered_drafter(on_message(Hello, _remember_capabilities), edit_fields(Accept, _echo_capabilities)),
     ),
     (
         "one-version",
         "has one version for all connections",
-        partial(_make_filtered, on_message(Hello, _note_version), _edit_v1_replies(_use_last_version)),
+        filtered_drafter(on_message(Hello, _note_version), _edit_v1_replies(_use_last_version)),
     ),
 )

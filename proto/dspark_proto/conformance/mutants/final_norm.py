@@ -19,12 +19,19 @@ from ...hello import Accept, Hello, Reject
 from ...messages import Context, Open, Reset, Row, Step
 from ...prefix import read_prefix
 from ...registry import BodyKind, WireVersion
-from ..facts import drafter_parameters, reference_facts, verifier_parameters
-from ..filters import Filter, FilteredPeer, drop_if, edit_fields, edit_step_items, on_message, reencode, set_fields
+from ..facts import drafter_parameters, reference_facts
+from ..filters import (
+    FilteredPeer,
+    drop_if,
+    edit_fields,
+    edit_step_items,
+    filtered_drafter,
+    filtered_verifier,
+    on_message,
+    reencode,
+    set_fields,
+)
 from ..record import Role
-from ..reference_drafter import ReferenceDrafter
-from ..reference_verifier import ReferenceVerifier
-from ..testees import MachineFactory
 from . import tokens
 from .mutant import Mutant, MutantTable
 
@@ -64,9 +71,8 @@ def _strip_tokens_after_reset(peer: FilteredPeer, raw: bytes) -> list[bytes]:
     return on_message(Context, strip_if_reset)(peer, raw)
 
 
-def _match_retry_by_taps(peer: FilteredPeer, frame: Frame) -> bytes:
+def _match_retry_by_taps(peer: FilteredPeer, frame: Frame[Step]) -> bytes:
     """Treat a STEP as a retry of an earlier STEP with the same items and taps, even if its tokens differ."""
-    assert isinstance(frame.message, Step)
     retry_key = frame.message.items, frame.message.bodies[_TAPS_BODIES]
     first_step: bytes = peer.memory.setdefault(retry_key, reencode(frame))
     return first_step
@@ -95,12 +101,8 @@ def _add_token_to_row_bytes(peer: FilteredPeer, accept: Accept) -> dict[str, Any
     return {"tap_row_bytes": accept.tap_row_bytes + 4}
 
 
-def _drafter(incoming: Filter | None = None, outgoing: Filter | None = None) -> MachineFactory:
-    return lambda: FilteredPeer(ReferenceDrafter(drafter_parameters(_FACTS)), incoming, outgoing)
-
-
-def _verifier(incoming: Filter | None = None, outgoing: Filter | None = None) -> MachineFactory:
-    return lambda: FilteredPeer(ReferenceVerifier(verifier_parameters(_FACTS)), incoming, outgoing)
+_drafter = partial(filtered_drafter, facts=_FACTS)
+_verifier = partial(filtered_verifier, facts=_FACTS)
 
 
 _DRAFTERS: MutantTable = (

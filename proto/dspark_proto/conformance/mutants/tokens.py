@@ -25,13 +25,15 @@ from ...messages import Context, Open, Pong, Reset, Row, Step, StepItem
 from ...philox import DrawKey
 from ...registry import BodyKind, Dtype, ErrorCode, WireVersion
 from ..drafted_rows import DraftedRow, filler
-from ..facts import drafter_parameters, reference_facts, verifier_parameters
+from ..facts import drafter_parameters, reference_facts
 from ..filters import (
     Filter,
     FilteredPeer,
     drop_if,
     edit_fields,
     edit_step_items,
+    filtered_drafter,
+    filtered_verifier,
     on_message,
     reencode,
     set_fields,
@@ -40,8 +42,6 @@ from ..filters import (
 from ..forge import TYPE_BYTE
 from ..record import Role
 from ..reference_drafter import ReferenceDrafter
-from ..reference_verifier import ReferenceVerifier
-from ..testees import MachineFactory
 from .mutant import Mutant, MutantTable
 
 V2_0 = int(WireVersion.V2_0)
@@ -121,9 +121,8 @@ def forget_drafts(peer: FilteredPeer, item: StepItem) -> dict[str, Any]:
     return {}
 
 
-def _match_retry_by_items(peer: FilteredPeer, frame: Frame) -> bytes:
+def _match_retry_by_items(peer: FilteredPeer, frame: Frame[Step]) -> bytes:
     """Treat a STEP as a retry of an earlier STEP with the same items, even if its tokens differ."""
-    assert isinstance(frame.message, Step)
     first_step: bytes = peer.memory.setdefault(frame.message.items, reencode(frame))
     return first_step
 
@@ -178,9 +177,8 @@ class _StaleKeyAfterIdle(ReferenceDrafter):
 def zero_token_ids(when: Callable[[FilteredPeer, StepItem], bool]) -> Filter:
     """Return a filter that zeroes the token ids of the STEP items for which `when` holds."""
 
-    def edit(peer: FilteredPeer, frame: Frame) -> bytes | None:
+    def edit(peer: FilteredPeer, frame: Frame[Step]) -> bytes | None:
         step = frame.message
-        assert isinstance(step, Step)
         items_with_rows = (item for item in step.items if item.tap_rows)
         bodies = []
         for descriptor, body in zip(step.bodies, frame.bodies, strict=True):
@@ -210,8 +208,7 @@ def fall_back_to_2_0(peer: FilteredPeer, hello: Hello) -> dict[str, Any]:
     return {"wire_versions": (V2_0,)} if peer.memory.pop("refused", False) else {}
 
 
-def _grant_unlimited_credit(peer: FilteredPeer, frame: Frame) -> list[bytes]:
-    assert isinstance(frame.message, Accept)
+def _grant_unlimited_credit(peer: FilteredPeer, frame: Frame[Accept]) -> list[bytes]:
     credit_update = Pong(frame.message.epoch, nonce=0, load_permille=0, credit_limit=2**40)
     return [reencode(frame), bytes(encode_frame(credit_update))]
 
@@ -221,16 +218,8 @@ def drop_reply_with_filler(peer: FilteredPeer, frame: Frame) -> list[bytes] | No
     return [] if frame.bodies and not any(frame.bodies[0][-4:]) else None
 
 
-def _drafter(incoming: Filter | None = None, outgoing: Filter | None = None) -> MachineFactory:
-    return lambda: FilteredPeer(ReferenceDrafter(drafter_parameters(_FACTS)), incoming, outgoing)
-
-
-def _taps_drafter(incoming: Filter | None = None, outgoing: Filter | None = None) -> MachineFactory:
-    return lambda: FilteredPeer(ReferenceDrafter(drafter_parameters(reference_facts())), incoming, outgoing)
-
-
-def _verifier(incoming: Filter | None = None, outgoing: Filter | None = None) -> MachineFactory:
-    return lambda: FilteredPeer(ReferenceVerifier(verifier_parameters(_FACTS)), incoming, outgoing)
+_drafter = partial(filtered_drafter, facts=_FACTS)
+_verifier = partial(filtered_verifier, facts=_FACTS)
 
 
 def is_long(step: Step) -> bool:
@@ -291,21 +280,21 @@ _DRAFTERS: MutantTable = (
 )
 
 _DRAFTERS_WITH_TAPS: MutantTable = (
-    ("lowest-version", "takes 2.0 where both list 2.1", _taps_drafter(edit_fields(Hello, _prefer_2_0))),
+    ("lowest-version", "takes 2.0 where both list 2.1", filtered_drafter(edit_fields(Hello, _prefer_2_0))),
     (
         "body-by-version",
         "accepts tokens instead of taps in 2.1",
-        _taps_drafter(on_message(Context, _replace_tokens_with_taps)),
+        filtered_drafter(on_message(Context, _replace_tokens_with_taps)),
     ),
     (
         "old-limits",
         "reports an empty list of taps as BAD_FIELD in 2.1",
-        _taps_drafter(outgoing=edit_fields(Reject, _report_no_taps_as_bad_field)),
+        filtered_drafter(outgoing=edit_fields(Reject, _report_no_taps_as_bad_field)),
     ),
     (
         "new-limits",
         "reports an empty list of taps as INCOMPATIBLE in 2.0",
-        _taps_drafter(outgoing=edit_fields(Reject, _report_no_taps_as_incompatible)),
+        filtered_drafter(outgoing=edit_fields(Reject, _report_no_taps_as_incompatible)),
     ),
     (
         "stale-ahead",

@@ -37,9 +37,9 @@ from ..filters import (
     drop_if,
     edit_fields,
     edit_step_items,
+    filtered_verifier,
     has_type,
     key_of_item,
-    make_filtered_verifier,
     make_reference_verifier,
     on_message,
     reencode,
@@ -442,10 +442,9 @@ def _has_bad_prefix_field(raw: bytes) -> bool:
     return raw[FLAGS_BYTE] > 0 or raw[TYPE_BYTE] > MessageType.STATS or is_too_long
 
 
-def _send_extra_step(peer: FilteredPeer, frame: Frame) -> list[bytes] | None:
+def _send_extra_step(peer: FilteredPeer, frame: Frame[Step]) -> list[bytes] | None:
     """Send a second STEP before the first one is answered."""
     step = frame.message
-    assert isinstance(step, Step)
     count = peer.memory["count"] = peer.memory.get("count", 0) + 1
     if count != 1 or len(step.items) != 1:
         return None
@@ -602,19 +601,15 @@ _OUTGOING: FilterTable = (
 )
 
 
-def _make_trusting_verifier() -> FilteredPeer:
-    return FilteredPeer(make_reference_verifier(), _repair_accept, on_message(Hello, _remember_hello))
-
-
 def verifier_mutants() -> list[Mutant]:
     """Return the mutants of this module and of all `verifier_*` modules."""
     factories: list[tuple[str, str, Callable[[], Any]]] = [
-        ("believing", "does not validate ACCEPT", _make_trusting_verifier),
         (
-            "no-nonce-0",
-            "does not answer PING 0",
-            partial(make_filtered_verifier, incoming=drop_if(Ping, lambda ping: ping.nonce == 0)),
+            "believing",
+            "does not validate ACCEPT",
+            filtered_verifier(_repair_accept, on_message(Hello, _remember_hello)),
         ),
+        ("no-nonce-0", "does not answer PING 0", filtered_verifier(drop_if(Ping, lambda ping: ping.nonce == 0))),
         ("any-row", "samples from rows that are no distribution", partial(_PatchedVerifier, "rows")),
         ("no-deadlines", "waits for ever", partial(_PatchedVerifier, "deadlines")),
         ("leaks-refused", "leaks the reply buffers of refused rounds", partial(_PatchedVerifier, "lease")),
@@ -624,8 +619,8 @@ def verifier_mutants() -> list[Mutant]:
         ("impatient", "sends a new round before the last is answered", partial(_PatchedVerifier, "impatient")),
         ("old-generations", "starts generations again after a reconnect", partial(_PatchedVerifier, "generations")),
     ]
-    incoming = [(name, bug, partial(make_filtered_verifier, incoming=change)) for name, bug, change in _INCOMING]
-    outgoing = [(name, bug, partial(make_filtered_verifier, outgoing=change)) for name, bug, change in _OUTGOING]
+    incoming = [(name, bug, filtered_verifier(incoming=change)) for name, bug, change in _INCOMING]
+    outgoing = [(name, bug, filtered_verifier(outgoing=change)) for name, bug, change in _OUTGOING]
     without_secret: MutantTable = (*incoming, *outgoing, *factories, *verifier_terms.MUTANTS, *verifier_rare.MUTANTS)
     mutants = [Mutant(f"verifier-{name}", Role.VERIFIER, bug, make) for name, bug, make in without_secret]
     with_secret = verifier_terms.MUTANTS_WITH_SECRET

@@ -30,9 +30,9 @@ from ..filters import (
     FilteredPeer,
     edit_fields,
     edit_step_items,
+    filtered_verifier,
     has_type,
     key_of_item,
-    make_filtered_verifier,
     make_reference_verifier,
     on_message,
     reencode,
@@ -137,11 +137,10 @@ def _accumulate_credit(peer: FilteredPeer, pong: Pong) -> dict[str, Any]:
     return {"credit_limit": max(0, connection._credit.limit + pong.credit_limit - terms.context_credit_rows)}
 
 
-def _charge_step_taps(peer: FilteredPeer, frame: Frame) -> list[bytes] | None:
+def _charge_step_taps(peer: FilteredPeer, frame: Frame[Step]) -> list[bytes] | None:
     """Charge credit for the hidden states in a STEP, which should be free, and drop the STEP if there is too little."""
     step = frame.message
     connection = peer.inner.connection
-    assert isinstance(step, Step)
     if peer.memory.get("serial") != connection._handshake.serial:
         peer.memory.update(serial=connection._handshake.serial, taps=0)
     peer.memory["taps"] += sum(item.tap_rows for item in step.items)
@@ -217,11 +216,10 @@ def _complete_on_error(peer: FilteredPeer, raw: bytes) -> list[bytes]:
     return [bytes(encode_frame(Completion(*echo, 0, item.depth, len(block), checksum), row_frame.prefix.key))]
 
 
-def _apply_stale_failure(peer: FilteredPeer, frame: Frame) -> bytes | None:
+def _apply_stale_failure(peer: FilteredPeer, frame: Frame[Completion]) -> bytes | None:
     """End a slot's generation for a failed COMPLETION of another round than the current one."""
     completion = frame.message
     item = _item_of_same_generation(peer, frame)
-    assert isinstance(completion, Completion)
     if not completion.status or item is None or item.round == frame.prefix.round:
         return None
     return _encode_error(key_of_item(item), Scope.SLOT)
@@ -289,11 +287,10 @@ def _match_round_modulo_4(peer: FilteredPeer, raw: bytes) -> list[bytes]:
 # Errors
 
 
-def _apply_to_current_round(peer: FilteredPeer, frame: Frame) -> bytes | None:
+def _apply_to_current_round(peer: FilteredPeer, frame: Frame[ErrorMessage]) -> bytes | None:
     """Redirect an ERROR of scope ROUND to its slot's current round, whichever round it names."""
     error = frame.message
     item = _item_of_same_generation(peer, frame)
-    assert isinstance(error, ErrorMessage)
     return reencode(frame, key=key_of_item(item)) if item is not None and error.scope is Scope.ROUND else None
 
 
@@ -303,10 +300,9 @@ def _match_error_by_session(keyless: bool) -> Filter:
     With `keyless` it redirects the ERRORs without a key, and otherwise the ERRORs for a free slot.
     """
 
-    def edit(peer: FilteredPeer, frame: Frame) -> bytes | None:
+    def edit(peer: FilteredPeer, frame: Frame[ErrorMessage]) -> bytes | None:
         error = frame.message
         slots = peer.inner.connection._slots
-        assert isinstance(error, ErrorMessage)
         slot = frame.prefix.slot
         free = slot < len(slots) and slots[slot].state is SlotState.FREE
         if error.scope is Scope.CONNECTION or not (slot == SLOT_NONE if keyless else free):
@@ -329,11 +325,10 @@ def _narrow_round_scope(peer: FilteredPeer, error: ErrorMessage) -> dict[str, An
     return {"scope": Scope.FRAME} if error.scope is Scope.ROUND else {}
 
 
-def _apply_to_all_rounds(peer: FilteredPeer, frame: Frame) -> list[bytes] | None:
+def _apply_to_all_rounds(peer: FilteredPeer, frame: Frame[ErrorMessage]) -> list[bytes] | None:
     """Copy an ERROR about one round to all rounds in flight."""
     error = frame.message
     items_in_flight = rounds_in_flight(peer)
-    assert isinstance(error, ErrorMessage)
     item = items_in_flight.get(frame.prefix.slot)
     if item is None or error.scope not in (Scope.SLOT, Scope.ROUND) or key_of_item(item) != frame.prefix.key:
         return None
@@ -407,30 +402,27 @@ class _PongsOnly(FilteredPeer):
 # Tensor parallelism. A verifier's ranks must act as one peer. These mutants act as if a second rank also sent messages.
 
 
-def _duplicate_hello(peer: FilteredPeer, frame: Frame) -> list[bytes] | None:
+def _duplicate_hello(peer: FilteredPeer, frame: Frame[Step]) -> list[bytes] | None:
     step = frame.message
     hello = peer.inner.connection._handshake.hello
-    assert isinstance(step, Step)
     if step.items[0].round != _LATE_ROUND or peer.memory.get("greeted"):
         return None
     peer.memory["greeted"] = True
     return [reencode(frame), bytes(encode_frame(replace(hello, epoch=hello.epoch + 1)))]
 
 
-def _duplicate_step(peer: FilteredPeer, frame: Frame) -> list[bytes] | None:
+def _duplicate_step(peer: FilteredPeer, frame: Frame[Step]) -> list[bytes] | None:
     step = frame.message
-    assert isinstance(step, Step)
     if any(item.round < _LATE_ROUND or item.depth < 2 for item in step.items):
         return None
     shorter_items = tuple(replace(item, depth=item.depth - 1) for item in step.items)
     return [reencode(frame), reencode(frame, replace(step, items=shorter_items))]
 
 
-def _duplicate_commit(peer: FilteredPeer, frame: Frame) -> list[bytes] | None:
+def _duplicate_commit(peer: FilteredPeer, frame: Frame[Step]) -> list[bytes] | None:
     """Move each commit out of its STEP into a COMMIT message, and send that twice."""
     step = frame.message
     last_items = peer.memory.setdefault("last", {})
-    assert isinstance(step, Step)
     commits = []
     new_items = []
     for item in step.items:
@@ -446,16 +438,8 @@ def _duplicate_commit(peer: FilteredPeer, frame: Frame) -> list[bytes] | None:
     return [*commits, reencode(frame, replace(step, items=tuple(new_items)))] if commits else None
 
 
-def _with_incoming(change: Filter) -> Callable[[], Any]:
-    return partial(make_filtered_verifier, incoming=change)
-
-
-def _with_outgoing(change: Filter) -> Callable[[], Any]:
-    return partial(make_filtered_verifier, outgoing=change)
-
-
 def _with_remembered_step(change: Filter) -> Callable[[], Any]:
-    return partial(make_filtered_verifier, incoming=change, outgoing=on_message(Step, _remember_step))
+    return filtered_verifier(incoming=change, outgoing=on_message(Step, _remember_step))
 
 
 MUTANTS: MutantTable = (
@@ -465,66 +449,78 @@ MUTANTS: MutantTable = (
     (
         "credit-unasked",
         "accepts credit only from unsolicited PONGs",
-        _with_incoming(edit_fields(Pong, lambda peer, message: {"credit_limit": 0} if message.nonce else {})),
+        filtered_verifier(edit_fields(Pong, lambda peer, message: {"credit_limit": 0} if message.nonce else {})),
     ),
     (
         "credit-32",
         "cuts credit to 32 bits",
-        _with_incoming(edit_fields(Pong, lambda peer, message: {"credit_limit": message.credit_limit % 2**32})),
+        filtered_verifier(edit_fields(Pong, lambda peer, message: {"credit_limit": message.credit_limit % 2**32})),
     ),
-    ("credit-adds", "adds totals of credit up", _with_incoming(edit_fields(Pong, _accumulate_credit))),
-    ("credit-early", "accepts credit before ACCEPT", _with_incoming(_apply_early_credit)),
-    ("taps-cost", "counts the taps of STEP as context", _with_outgoing(on_message(Step, _charge_step_taps))),
+    ("credit-adds", "adds totals of credit up", filtered_verifier(edit_fields(Pong, _accumulate_credit))),
+    ("credit-early", "accepts credit before ACCEPT", filtered_verifier(_apply_early_credit)),
+    (
+        "taps-cost",
+        "counts the taps of STEP as context",
+        filtered_verifier(outgoing=on_message(Step, _charge_step_taps)),
+    ),
     (
         "errors-later",
         "ignores errors before the first STEP",
-        _with_incoming(on_message(ErrorMessage, _drop_before_first_step)),
+        filtered_verifier(on_message(ErrorMessage, _drop_before_first_step)),
     ),
-    ("completes", "uses rows of a round that ERROR ended", _with_incoming(_complete_on_error)),
-    ("forgives", "waits for a right COMPLETION after a wrong one", _with_incoming(_drop_corrupt_completion)),
-    ("takes-along", "discards all rounds for one wrong reply", _with_incoming(_fail_all_on_corruption)),
-    ("commits-reconnected", "commits on a new connection", _with_outgoing(_commit_after(Hello))),
-    ("commits-reset", "commits in a new generation", _with_outgoing(_commit_after(Reset))),
+    ("completes", "uses rows of a round that ERROR ended", filtered_verifier(_complete_on_error)),
+    ("forgives", "waits for a right COMPLETION after a wrong one", filtered_verifier(_drop_corrupt_completion)),
+    ("takes-along", "discards all rounds for one wrong reply", filtered_verifier(_fail_all_on_corruption)),
+    ("commits-reconnected", "commits on a new connection", filtered_verifier(outgoing=_commit_after(Hello))),
+    ("commits-reset", "commits in a new generation", filtered_verifier(outgoing=_commit_after(Reset))),
     ("no-zero", "treats token 0 as none", partial(_PatchedVerifier, "no-zero")),
     ("no-last", "refuses the last token of the vocabulary", partial(_PatchedVerifier, "no-last")),
-    ("deaf-draining", "accepts no replies after DRAIN", _with_incoming(on_message(Completion, _drop_while_draining))),
+    (
+        "deaf-draining",
+        "accepts no replies after DRAIN",
+        filtered_verifier(on_message(Completion, _drop_while_draining)),
+    ),
     ("last-wins", "uses the last of several replies", _LastWins),
     (
         "late-failure",
         "ends a generation for a failure of an older round",
-        _with_incoming(on_message(Completion, _apply_stale_failure)),
+        filtered_verifier(on_message(Completion, _apply_stale_failure)),
     ),
-    ("rounds-modulo-4", "compares two bits of the round", _with_incoming(_match_round_modulo_4)),
+    ("rounds-modulo-4", "compares two bits of the round", filtered_verifier(_match_round_modulo_4)),
     (
         "errors-any-round",
         "does not compare rounds of ERROR",
-        _with_incoming(on_message(ErrorMessage, _apply_to_current_round)),
+        filtered_verifier(on_message(ErrorMessage, _apply_to_current_round)),
     ),
-    ("errors-keyless", "matches ERROR without a key by session", _with_incoming(_match_error_by_session(keyless=True))),
+    (
+        "errors-keyless",
+        "matches ERROR without a key by session",
+        filtered_verifier(_match_error_by_session(keyless=True)),
+    ),
     (
         "errors-by-session",
         "matches ERROR for a free slot by session",
-        _with_incoming(_match_error_by_session(keyless=False)),
+        filtered_verifier(_match_error_by_session(keyless=False)),
     ),
     (
         "errors-by-code",
         "goes by the code HELLO_REQUIRED, not by the scope",
-        _with_incoming(edit_fields(ErrorMessage, _widen_scope_by_code)),
+        filtered_verifier(edit_fields(ErrorMessage, _widen_scope_by_code)),
     ),
     (
         "errors-by-frame",
         "goes by the code BAD_PADDING, not by the scope",
-        _with_incoming(edit_fields(ErrorMessage, _narrow_scope_by_code)),
+        filtered_verifier(edit_fields(ErrorMessage, _narrow_scope_by_code)),
     ),
     (
         "errors-wait",
         "waits for the deadline of a round that ERROR ended",
-        _with_incoming(edit_fields(ErrorMessage, _narrow_round_scope)),
+        filtered_verifier(edit_fields(ErrorMessage, _narrow_round_scope)),
     ),
     (
         "errors-batch",
         "applies an ERROR about one round to all",
-        _with_incoming(on_message(ErrorMessage, _apply_to_all_rounds)),
+        filtered_verifier(on_message(ErrorMessage, _apply_to_all_rounds)),
     ),
     ("one-deadline", "has one deadline for all slots", partial(_PatchedVerifier, "one-deadline")),
     ("half-deadline", "gives a round up after half its deadline", partial(_PatchedVerifier, "half-deadline")),
@@ -532,24 +528,28 @@ MUTANTS: MutantTable = (
     (
         "calls-off",
         "does not reconnect after a second ERROR",
-        _with_incoming(on_message(ErrorMessage, _cancel_reconnect)),
+        filtered_verifier(on_message(ErrorMessage, _cancel_reconnect)),
     ),
     ("goes-on", "accepts replies before ACCEPT", _with_remembered_step(_step_before_accept)),
-    ("begins-again", "accepts ACCEPT on a live connection", _with_incoming(on_message(Accept, _restart_on_accept))),
-    ("late-reject", "accepts REJECT on a live connection", _with_incoming(on_message(Reject, _disconnect_on_reject))),
+    ("begins-again", "accepts ACCEPT on a live connection", filtered_verifier(on_message(Accept, _restart_on_accept))),
+    (
+        "late-reject",
+        "accepts REJECT on a live connection",
+        filtered_verifier(on_message(Reject, _disconnect_on_reject)),
+    ),
     (
         "late-challenge",
         "answers CHALLENGE on a live connection",
-        _with_incoming(on_message(Challenge, _answer_late_challenge)),
+        filtered_verifier(on_message(Challenge, _answer_late_challenge)),
     ),
     (
         "short-queue",
         f"loses frames beyond {_QUEUE_FRAMES} at once",
         partial(SmallBufferPeer, make_reference_verifier, _QUEUE_FRAMES),
     ),
-    ("each-greets", "says HELLO from each rank", _with_outgoing(on_message(Step, _duplicate_hello))),
-    ("each-asks", "asks for a round from each rank", _with_outgoing(on_message(Step, _duplicate_step))),
-    ("each-commits", "commits a round from each rank", _with_outgoing(on_message(Step, _duplicate_commit))),
+    ("each-greets", "says HELLO from each rank", filtered_verifier(outgoing=on_message(Step, _duplicate_hello))),
+    ("each-asks", "asks for a round from each rank", filtered_verifier(outgoing=on_message(Step, _duplicate_step))),
+    ("each-commits", "commits a round from each rank", filtered_verifier(outgoing=on_message(Step, _duplicate_commit))),
     ("each-resets", "resets a generation from each rank", partial(_PatchedVerifier, "each-resets")),
     ("pongs-only", "counts only PONG as a sign of life", _PongsOnly),
     ("hasty-silence", "gives a drafter up after one heartbeat and a half", partial(_PatchedVerifier, "hasty-silence")),

@@ -28,10 +28,9 @@ from ..filters import (
     drop_if,
     edit_fields,
     edit_step_items,
-    make_filtered_verifier,
+    filtered_verifier,
     make_reference_verifier,
     on_message,
-    reencode,
     set_fields,
     try_decode,
 )
@@ -127,26 +126,18 @@ def _reuse_first_proof(peer: FilteredPeer, hello: Hello) -> dict[str, Any]:
     return {"auth": hello.auth[:AUTH_NONCE_BYTES] + first_proof}
 
 
-def _change_challenged_hello(peer: FilteredPeer, raw: bytes) -> list[bytes]:
+def _change_challenged_hello(peer: FilteredPeer, hello: Hello) -> dict[str, Any]:
     """Answer the second handshake's CHALLENGE with a valid proof of another HELLO than the challenged one."""
-
-    def edit(peer: FilteredPeer, frame: Frame) -> bytes | None:
-        hello = frame.message
-        assert isinstance(hello, Hello)
-        connection = peer.inner.connection
-        if hello.serial != 2 or len(hello.auth) <= AUTH_NONCE_BYTES:
-            return None
-        changed_hello = replace(hello, auth=hello.auth[:AUTH_NONCE_BYTES], heartbeat_ms=hello.heartbeat_ms - 1)
-        return reencode(
-            frame, connection.parameters.authentication.proven(changed_hello, connection._handshake.drafter_nonce)
-        )
-
-    return on_message(Hello, edit)(peer, raw)
+    connection = peer.inner.connection
+    if hello.serial != 2 or len(hello.auth) <= AUTH_NONCE_BYTES:
+        return {}
+    changed_hello = replace(hello, auth=hello.auth[:AUTH_NONCE_BYTES], heartbeat_ms=hello.heartbeat_ms - 1)
+    proven_hello = connection.parameters.authentication.proven(changed_hello, connection._handshake.drafter_nonce)
+    return {"auth": proven_hello.auth, "heartbeat_ms": proven_hello.heartbeat_ms}
 
 
-def _remember_auth_failure(peer: FilteredPeer, frame: Frame) -> None:
+def _remember_auth_failure(peer: FilteredPeer, frame: Frame[Reject]) -> None:
     reject = frame.message
-    assert isinstance(reject, Reject)
     peer.memory["auth_failed"] = reject.code is ErrorCode.AUTH_FAILED
 
 
@@ -213,10 +204,9 @@ def _overcount_accepted(peer: FilteredPeer, item: StepItem) -> dict[str, Any]:
     return {"accepted_count": item.accepted_count + 1}
 
 
-def _lower_credit(peer: FilteredPeer, frame: Frame) -> None:
+def _lower_credit(peer: FilteredPeer, frame: Frame[Pong]) -> None:
     """Let a PONG lower the flow-control limit, which must only ever rise."""
     pong = frame.message
-    assert isinstance(pong, Pong)
     connection = peer.inner.connection
     is_unsolicited = pong.nonce == 0
     if is_unsolicited and pong.credit_limit < connection._credit.limit:
@@ -232,10 +222,6 @@ def _drop_context_after_reset(peer: FilteredPeer, raw: bytes) -> list[bytes]:
         frame is not None and isinstance(frame.message, Context) and frame.prefix.slot == peer.memory.get("reset")
     )
     return [] if refills_reset_slot else [raw]
-
-
-def _verifier(incoming: Filter | None = None, outgoing: Filter | None = None) -> MachineFactory:
-    return lambda: make_filtered_verifier(incoming, outgoing)
 
 
 def _verifier_with_secret(incoming: Filter | None = None, outgoing: Filter | None = None) -> MachineFactory:
@@ -279,7 +265,7 @@ MUTANTS_WITH_SECRET: MutantTable = (
     (
         "second-thoughts",
         "proves another HELLO than the challenged one",
-        _verifier_with_secret(outgoing=_change_challenged_hello),
+        _verifier_with_secret(outgoing=edit_fields(Hello, _change_challenged_hello)),
     ),
     (
         "gives-up",
@@ -295,35 +281,47 @@ MUTANTS: MutantTable = (
     (
         "answers-anyway",
         "answers a CHALLENGE without a secret",
-        _verifier(incoming=on_message(Challenge, _answer_without_secret)),
+        filtered_verifier(incoming=on_message(Challenge, _answer_without_secret)),
     ),
-    ("strips-seals", "ignores a proof in ACCEPT", _verifier(incoming=set_fields(Accept, auth=b""))),
-    ("any-version", "does not compare the version of ACCEPT", _verifier(incoming=edit_fields(Accept, _repair_version))),
+    ("strips-seals", "ignores a proof in ACCEPT", filtered_verifier(incoming=set_fields(Accept, auth=b""))),
+    (
+        "any-version",
+        "does not compare the version of ACCEPT",
+        filtered_verifier(incoming=edit_fields(Accept, _repair_version)),
+    ),
     (
         "v1-capabilities",
         "ignores capabilities in version 1",
-        _verifier(incoming=edit_fields(Accept, _clear_v1_capabilities)),
+        filtered_verifier(incoming=edit_fields(Accept, _clear_v1_capabilities)),
     ),
-    ("v1-eager", "asks for version 1 after any refusal", _verifier(incoming=edit_fields(Reject, _blame_version))),
+    (
+        "v1-eager",
+        "asks for version 1 after any refusal",
+        filtered_verifier(incoming=edit_fields(Reject, _blame_version)),
+    ),
     ("v1-for-ever", "stays with version 1", _Downgraded),
-    ("v1-sampled", "asks for sampled drafts in version 1", _verifier(outgoing=edit_fields(Open, _add_v1_temperature))),
+    (
+        "v1-sampled",
+        "asks for sampled drafts in version 1",
+        filtered_verifier(outgoing=edit_fields(Open, _add_v1_temperature)),
+    ),
     (
         "v1-sizes",
         "offers reply bytes of version 2 in version 1",
-        _verifier(outgoing=edit_fields(Hello, _offer_v2_reply_size)),
+        filtered_verifier(outgoing=edit_fields(Hello, _offer_v2_reply_size)),
     ),
     (
         "miscounts",
         "counts accepted drafts one too many after a while",
-        _verifier(outgoing=edit_step_items(_overcount_accepted)),
+        filtered_verifier(outgoing=edit_step_items(_overcount_accepted)),
     ),
-    ("credit-falls", "accepts any total of credit", _verifier(incoming=on_message(Pong, _lower_credit))),
-    ("bare-resets", "sends no context after RESET", _verifier(outgoing=_drop_context_after_reset)),
+    ("credit-falls", "accepts any total of credit", filtered_verifier(incoming=on_message(Pong, _lower_credit))),
+    ("bare-resets", "sends no context after RESET", filtered_verifier(outgoing=_drop_context_after_reset)),
     ("small-buffer", "loses frames that arrive at once", partial(SmallBufferPeer, make_reference_verifier)),
     (
         "dense-in-one",
         "accepts dense rows in one ROW only",
-        _verifier(incoming=drop_if(Row, lambda row: _is_dense(row) and row.row_count < row.depth)),
+        filtered_verifier(incoming=drop_if(Row, lambda row: _is_dense(row) and row.row_count < row.depth)),
     ),
-    ("dense-never", "asks for dense rows and takes none", _verifier(incoming=drop_if(Row, _is_dense))),
+    ("dense-never", "asks for dense rows and takes none", filtered_verifier(incoming=drop_if(Row, _is_dense))),
 )
