@@ -23,8 +23,8 @@ from typing import Any
 from dspark_spark.drafting.client import Ask, DraftClient
 from dspark_spark.drafting.leases import DraftLease, WorkerStatus
 from dspark_spark.drafting.reply_reader import RoundProposals
+from dspark_spark.monitoring.link_reporter import LinkReporter
 from dspark_spark.monitoring.metrics import RoundRecord, ServerMetrics
-from dspark_spark.monitoring.tally import LinkReporter, StepTally
 from dspark_vllm.confidences import confidences_for_vllm
 from dspark_vllm.images import apply_images
 from dspark_vllm.load import LoadPause
@@ -72,7 +72,7 @@ class BatchDrafter:
         self._on_availability = on_availability
         self._requests: dict[int, TrackedRequest] = {}
         self._owners = PrefixOwners(min_shared_hit_tokens)
-        self._tally = StepTally()
+        self._tally = RoundRecord()
         self._reporter = LinkReporter(metrics)
         self._verdicts: list[tuple[int, int, int]] = []  # per proposal: drafts made, tokens kept, drafts rejected
         self._lock = threading.Lock()
@@ -167,23 +167,23 @@ class BatchDrafter:
         """Update the metrics. `step` only tallies, since the GPUs are idle while it runs."""
         with self._lock, self._catching_failures():
             tally = self._tally
-            self._tally = StepTally()
+            self._tally = RoundRecord()
             link = self._client.link
             verdicts = Counter(self._verdicts)
             self._verdicts = []
             for (drafts, kept, rejected), times in verdicts.items():
                 tally.count_requested(drafts, times)
                 tally.count_verified(min(drafts, kept - 1 + rejected), min(drafts, kept - 1), times=times)
-            tally.discards.update(link.discards)
-            link.discards.clear()
-            if tally != StepTally():
-                self._metrics.record_round(tally.record({}))
+            tally.discards.update(link.counts.discards)
+            link.counts.discards.clear()
+            if tally != RoundRecord():
+                self._metrics.record_round(tally)
             self._reporter.publish(link)
 
     def failed(self) -> None:
         """Count the current exception. Only the 1st, 2nd, 4th, ... is logged, since it may recur in every step."""
         self.failures += 1
-        self._metrics.record_round(RoundRecord(target_only={"plugin_error": 1}))
+        self._metrics.record_round(RoundRecord(target_only=Counter(plugin_error=1)))
         if self.failures.bit_count() == 1:
             logger.exception("drafting failed (%d times so far); answers stay right without it", self.failures)
 

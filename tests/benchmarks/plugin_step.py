@@ -7,7 +7,6 @@ its pages have been written before, as in a server that has run for a while.
 import math
 import statistics
 import time
-from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from itertools import count, islice
@@ -24,6 +23,7 @@ from dspark.sampling.philox import Domain, Keys, upper24
 from dspark.startup.speculative import DEFAULT_SUPPORT, EMBEDDED_DRAFTER, ResolvedDrafter
 from dspark_spark.drafting.client import DraftClient
 from dspark_spark.drafting.leases import DraftRequest, DraftRound
+from dspark_spark.drafting.link.records import LinkCounts
 from dspark_spark.drafting.source import DraftSource
 from dspark_spark.drafting.tap_store import BLOCK, TapStore
 from dspark_spark.monitoring.metrics import ServerMetrics
@@ -43,7 +43,7 @@ class _InstantLink:
     """A mock of the part of `DraftSource` that a step calls. `spent_s` is the time that its last replies took."""
 
     def __init__(self) -> None:
-        self.discards: Counter[str] = Counter()
+        self.counts = LinkCounts()
         self.spent_s = 0.0
         self.up = True
         self.pump = self.pace = self.lease = self.feed = self.refusal = lambda *_: ""

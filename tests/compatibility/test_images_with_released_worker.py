@@ -66,6 +66,6 @@ def test_a_released_worker_drafts_in_a_chat_with_images(tmp_path, name):
                 assert greedy.ids == plain.ids
                 assert min(greedy.last.stats.accepted, sampled.last.stats.accepted) > 0
                 chat += greedy.ids
-            assert (engine.link.last_error, engine.link.generation_bumps) == (None, 0)
+            assert (engine.link.last_error, engine.link.counts.generation_bumps) == (None, 0)
         finally:
             engine.stop()

@@ -161,7 +161,7 @@ def _replay_request(
         replies = link.collect(link.step([request]))
         proposal = reader.read({lease.slot: request}, replies, rows=False).proposals.get(lease.slot)
         if proposal is None:
-            reason = link.last_error or ", ".join(link.discards)
+            reason = link.last_error or ", ".join(link.counts.discards)
             raise CheckError(
                 f"it gave no drafts at position {anchor_position} ({reason}): read its log, and see that it has a "
                 "free slot and that its --max-context is longer"

@@ -75,11 +75,7 @@ class DraftLink:
         """Whether the worker exists. No HELLO is sent while it loads, since the failure would be a false alarm."""
         self.load_error: str | None = None
         """Why the worker will never exist, as a message for the user."""
-        counts = counts or LinkCounts()
-        self.discards = counts.discards
-        self.failovers = counts.failovers
-        self.proxy_restarts = counts.proxy_restarts
-        self.respeculations = counts.respeculations
+        self.counts = counts = counts or LinkCounts()
         self._connection = VerifierConnection(parameters)
         connect = connect or (lambda: client or _open_zeromq(endpoint))
         label = label_drafter(names.drafter, parameters.compatibility.draft_identity) if names and names.drafter else ""
@@ -112,20 +108,6 @@ class DraftLink:
     def last_error(self) -> str | None:
         """The link's current problem as a message for the user, or None."""
         return self.load_error or self._channel.last_error
-
-    @property
-    def reconnects(self) -> int:
-        """The number of times that the link came back after a loss."""
-        return self._channel.counts.reconnects
-
-    @property
-    def generation_bumps(self) -> int:
-        """The number of times that a slot's state was discarded, which raises its generation number."""
-        return self._channel.counts.generation_bumps
-
-    @property
-    def sent_bytes(self) -> int:
-        return self._channel.counts.sent_bytes
 
     @property
     def state(self) -> WorkerState:
@@ -213,7 +195,7 @@ class DraftLink:
         pause_s = pause_ns(self.health.failures, QUARANTINE_MAX_S) / NS_PER_S
         if isinstance(error, ProxyLostError):
             reason = str(error)
-            self.proxy_restarts[error.cause] += 1
+            self.counts.proxy_restarts[error.cause] += 1
             self.journal.proxy_lost(error.cause, reason, pause_s)
             self._events.down("proxy_lost")
         else:
@@ -349,7 +331,7 @@ class DraftLink:
         """
         epoch = self._rounds.asked_epochs[lease.slot]
         assert epoch is not None
-        self.discards[cause] += 1
+        self.counts.discards[cause] += 1
         finding = f"{cause.replace('_', ' ')} ({reason})"
         if epoch not in self._handshake.quarantine:
             self.journal.quarantined(cause, finding)

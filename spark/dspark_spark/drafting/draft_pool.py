@@ -73,11 +73,7 @@ class DraftPool:
         choice: DrafterChoice | None = None,
     ) -> None:
         """Open a link to each member. Raises TransportError for an address or a key that cannot be used."""
-        self._counts = counts = LinkCounts()
-        self.discards = counts.discards
-        self.failovers = counts.failovers
-        self.proxy_restarts = counts.proxy_restarts
-        self.respeculations = counts.respeculations
+        self.counts = LinkCounts()
         self.trouble: str | None = None  # an error that the pool's owner reports, such as an invalid workers file
         self.choice = choice
         self.status_snapshot: tuple[WorkerStatus, ...] = ()
@@ -116,7 +112,7 @@ class DraftPool:
             self._queued_member_lists.put(new_workers)
 
     def _open_worker(self, member: PoolMember) -> PoolWorker:
-        return PoolWorker(member, member.link(self._now_ns, self._quarantine, self._counts))
+        return PoolWorker(member, member.link(self._now_ns, self._quarantine, self.counts))
 
     def wait_up(self, timeout_s: float) -> bool:
         """Wait, from another thread than the engine's, until a worker has accepted."""
@@ -135,7 +131,7 @@ class DraftPool:
     @property
     def workers(self) -> tuple[WorkerStatus, ...]:
         """The status of all workers, with current totals, so that a finished request is already counted."""
-        by_worker = self._counts.by_worker
+        by_worker = self.counts.by_worker
         statuses = []
         for status in self.status_snapshot if self.choice is None else self.choice.statuses(self.status_snapshot):
             totals = by_worker.get((status.address, status.drafter))
@@ -145,20 +141,6 @@ class DraftPool:
     @property
     def round_trip_probes(self) -> list[RoundTripProbe]:
         return [probe for worker in self._workers for probe in worker.link.round_trip_probes]
-
-    @property
-    def reconnects(self) -> int:
-        """How often a link was lost and came back, since start."""
-        return self._counts.reconnects
-
-    @property
-    def generation_bumps(self) -> int:
-        """The number of times that a slot's state was discarded, which raises its generation number."""
-        return self._counts.generation_bumps
-
-    @property
-    def sent_bytes(self) -> int:
-        return self._counts.sent_bytes
 
     @property
     def drops(self) -> Counter[str]:
@@ -321,7 +303,7 @@ class DraftPool:
         if worker is None:
             return False
         if assignment.last_worker not in (None, worker):
-            self.failovers[assignment.cause] += 1
+            self.counts.failovers[assignment.cause] += 1
         assignment.worker = assignment.last_worker = worker
         worker.link.lease(assignment.lease)
         self._last_placement_by_drafter[worker.member.drafter] = next(self._placement_numbers)

@@ -5,7 +5,6 @@ tokens of several leases, and each gets a *proposal* in reply. Before that, the 
 its tokens, or the target's hidden states for them.
 """
 
-from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import Protocol
 
@@ -13,40 +12,21 @@ from dspark.sampling.philox import Keys
 from dspark_proto import ProposalReady
 from dspark_spark.drafting.choice.drafter_choice import DrafterChoice
 from dspark_spark.drafting.leases import DraftLease, DraftRequest, DraftRound, WorkerStatus
+from dspark_spark.drafting.link.records import LinkCounts
 from dspark_spark.drafting.link.round_trip import RoundTripProbe
 
 
 class DraftSource(Protocol):
     """The engine's source of drafts. Only `collect` may block, and no call raises for a worker's fault.
 
-    The engine thread owns it. Whoever reads these totals clears them:
-
-    - `discards` counts requested proposals that never became ready, by cause.
-    - `failovers` counts moves of a lease to another worker, by cause.
-    - `proxy_restarts` counts lost helper processes of the RDMA transport, by cause.
-    - `respeculations` holds, for each request whose worker was lost, the seconds until its next proposal.
+    The engine thread owns it.
     """
 
-    discards: Counter[str]
-    failovers: Counter[str]
-    proxy_restarts: Counter[str]
-    respeculations: list[float]
+    counts: LinkCounts
 
     @property
     def up(self) -> bool:
         """Whether any worker has accepted the handshake."""
-
-    @property
-    def reconnects(self) -> int:
-        """The number of times that the connection (*link*) to a worker was lost and came back."""
-
-    @property
-    def generation_bumps(self) -> int:
-        """The number of times that a slot's state was discarded, which raises its generation number."""
-
-    @property
-    def sent_bytes(self) -> int:
-        """The bytes of the frames sent for requests since the start."""
 
     @property
     def last_error(self) -> str | None:

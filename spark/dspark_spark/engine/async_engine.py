@@ -136,7 +136,7 @@ class EngineBridge:
         link = self._runner.link  # the connection to the draft workers
         state: dict[str, object] = {"worker": "none"}
         if link is not None:
-            state = {"worker": "up" if link.up else "down", "worker_reconnects": link.reconnects}
+            state = {"worker": "up" if link.up else "down", "worker_reconnects": link.counts.reconnects}
             if link.last_error:
                 state["worker_error"] = link.last_error
             state["workers"] = [asdict(worker) for worker in link.workers]

@@ -24,7 +24,7 @@ from dspark_spark.engine.pacing.request_groups import GroupRound, next_groups
 from dspark_spark.engine.prompt_lookup import choice
 from dspark_spark.engine.prompt_lookup.proposer import LookupDrafts
 from dspark_spark.engine.sequence import Sequence
-from dspark_spark.monitoring.tally import StepTally
+from dspark_spark.monitoring.metrics import RoundRecord
 
 
 class DraftRounds:
@@ -57,7 +57,7 @@ class DraftRounds:
         if self.choice is not None and planner is not None:
             self.choice.rules.on_change = planner.forget_drafter
 
-    def start(self, decoding: list[Sequence], tally: StepTally, joining: list[Sequence]) -> list[GroupRound]:
+    def start(self, decoding: list[Sequence], tally: RoundRecord, joining: list[Sequence]) -> list[GroupRound]:
         """Start a round for the requests that have none in flight. Return the rounds to verify in this step.
 
         `joining` holds the requests that finish their prefill in this step. If speculation would be paused once they
@@ -123,7 +123,7 @@ class DraftRounds:
             if contexts is not None and not sequence.computes_forced and self.expects_drafts(running):
                 contexts.announce(sequence)
 
-    def count_arrived(self, round_: GroupRound, proposals: dict[int, Proposal], tally: StepTally) -> int:
+    def count_arrived(self, round_: GroupRound, proposals: dict[int, Proposal], tally: RoundRecord) -> int:
         """Count the drafts that have arrived, and return the depth of the deepest proposal."""
         deepest = 0
         for sequence, _ in round_.batch.decoding:
@@ -132,14 +132,14 @@ class DraftRounds:
             if depth and sequence.lease and sequence.lease.worker:
                 sequence.lease.worker.drafted += depth
             if self._counts_drafts_on_arrival:
-                tally.drafted += depth
+                tally.drafted_tokens += depth
                 sequence.counters.drafted += depth
                 if depth and self._planner is not None and sequence.lane is Lane.GREEDY and not round_.holds_size:
                     asked_depth = round_.asked[sequence.slot].depth
                     self._planner.record_greedy_chain(asked_depth, proposals[sequence.slot].confidences)
         return deepest
 
-    def leave(self, sequence: Sequence, tally: StepTally) -> None:
+    def leave(self, sequence: Sequence, tally: RoundRecord) -> None:
         """Drop the drafts in flight of a request that loses its slot. Call this before its lease is released."""
         for round_ in self.in_flight:
             if round_.drop(sequence):
@@ -148,7 +148,7 @@ class DraftRounds:
         if self._planner is not None:
             self._planner.forget(sequence.slot)
 
-    def _ask(self, batch: ForwardBatch, limits: dict[int, int], tally: StepTally) -> GroupRound:
+    def _ask(self, batch: ForwardBatch, limits: dict[int, int], tally: RoundRecord) -> GroupRound:
         """Start the next round of these requests, and ask workers for drafts where they are useful.
 
         `limits` has the `_depth_limit` of each slot.

@@ -84,8 +84,7 @@ from dspark_spark.engine.step import EngineStep, PendingCommit
 from dspark_spark.engine.stopwatch import LapStopwatch
 from dspark_spark.engine.text import EngineTokenizer
 from dspark_spark.monitoring.finish_reasons import FINISH_ABORT, FINISH_ERROR
-from dspark_spark.monitoring.metrics import PrefixCounts
-from dspark_spark.monitoring.tally import StepTally
+from dspark_spark.monitoring.metrics import PrefixCounts, RoundRecord
 
 logger = logging.getLogger(__name__)
 
@@ -191,7 +190,7 @@ class Engine:
         self._arrived: deque[Event] = deque()
         self.has_arrivals: Callable[[], bool] = lambda: False
         """Whether a new request or a cancellation is waiting for this step to end. The caller replaces it."""
-        self._tally = StepTally()
+        self._tally = RoundRecord()
         self._output = StageOutput()
         self._stages: dict[StepStage, Callable[[], StepStage]] = {
             StepStage.ADMIT: self._admit,
@@ -503,7 +502,7 @@ class Engine:
             load = len(batch.decoding) + sum([len(round_.batch.decoding) for round_ in self.rounds.in_flight])
             self._tally.decode_time = record_decode_time(step, laps, self.planner.profile(), load)
             if self.rounds.backoff.is_timed:
-                refused = self.link is not None and "draft_failed" in self.link.discards
+                refused = self.link is not None and "draft_failed" in self.link.counts.discards
                 self.planner.record_timing(step.make_timing(laps, refused=refused))
         if self.rounds.choice is not None and batch.decoding and not batch.prefilling:
             step.report_to(self.rounds.choice, laps, self._tally.target_only, is_paused=self.rounds.backoff.is_paused)
@@ -630,7 +629,7 @@ class Engine:
     def _fail(self, outcome: PendingCommit) -> None:
         error = outcome.error
         if isinstance(error, ResidualIdentityError):
-            self._tally.identity_failures += 1
+            self._tally.residual_identity_failures += 1
         if outcome.proposal is not None:
             self._tally.discards["target_fault"] += 1
         refused = isinstance(error, NothingLeftError | GrammarError)
@@ -672,8 +671,9 @@ class Engine:
             self.scheduler.suspend(sequence)
 
     def _report(self, laps: dict[str, float]) -> None:
-        if self.link is not None and self.link.discards:
-            self._tally.discards += self.link.discards
-            self.link.discards.clear()
-        self._output.record = self._tally.record(laps)
-        self._tally = StepTally()
+        if self.link is not None and self.link.counts.discards:
+            self._tally.discards += self.link.counts.discards
+            self.link.counts.discards.clear()
+        self._tally.stage_seconds = laps
+        self._output.record = self._tally
+        self._tally = RoundRecord()

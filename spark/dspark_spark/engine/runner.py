@@ -37,10 +37,10 @@ from dspark_spark.engine.target_tasks import (
     swap_target,
 )
 from dspark_spark.monitoring.finish_reasons import FINISH_ABORT, FINISH_ERROR
+from dspark_spark.monitoring.link_reporter import LinkReporter
 from dspark_spark.monitoring.metrics import RoundRecord, ServerMetrics
 from dspark_spark.monitoring.prefill_progress import PrefillProgress
 from dspark_spark.monitoring.round_trace import RoundTrace
-from dspark_spark.monitoring.tally import LinkReporter
 
 IDLE_WAIT_S = 0.05
 """The longest wait for a request while idle. The workers' connections are polled between two waits."""

@@ -71,17 +71,20 @@ class PrefixCounts(NamedTuple):
 
 @dataclass(slots=True)
 class RoundRecord:
-    """The counts of one engine step, summed over its requests. Drafted tokens are verified, discarded, or cut early."""
+    """The counts of one engine step, summed over its requests. Drafted tokens are verified, discarded, or cut early.
+
+    A *proposal* is the draft tokens of one request in one round. Each one asked for is either verified or discarded.
+    """
 
     drafts: int = 0
     """The proposals that were verified or discarded. `drafted_tokens` counts their tokens."""
     drafted_tokens: int = 0
     verified_tokens: int = 0
-    accepted_per_position: tuple[int, ...] = ()
+    accepted_per_position: list[int] = field(default_factory=list)
     """The number of requests whose draft token at each position was accepted."""
-    discards: Mapping[str, int] = field(default_factory=dict)
+    discards: collections.Counter[str] = field(default_factory=collections.Counter)
     """The proposals that were discarded entirely, by cause."""
-    target_only: Mapping[str, int] = field(default_factory=dict)
+    target_only: collections.Counter[str] = field(default_factory=collections.Counter)
     """The requests that decoded one token without a proposal, by cause."""
     residual_identity_failures: int = 0
     """The rejected drafts that could not be resampled, because the target or draft distribution had a wrong total."""
@@ -98,6 +101,28 @@ class RoundRecord:
     preemptions: int = 0
     lookups: LookupCounts = NO_LOOKUPS
     decode_time: DecodeTime = NO_DECODE_TIME
+
+    def count_requested(self, depth: int, times: int = 1) -> None:
+        """Count `times` requests for a proposal of `depth` tokens."""
+        self.drafts += times
+        self.drafted_tokens += depth * times
+
+    def count_verified(self, depth: int, accepted: int, *, from_lookup: bool = False, times: int = 1) -> None:
+        """Count `times` verified proposals of `depth` tokens, of which the first `accepted` were accepted."""
+        if from_lookup:
+            earlier = self.lookups
+            self.lookups = LookupCounts(
+                proposals=earlier.proposals + times,
+                tokens=earlier.tokens + depth * times,
+                accepted=earlier.accepted + accepted * times,
+                first_accepted=earlier.first_accepted + times if accepted else earlier.first_accepted,
+            )
+        self.verified_tokens += depth * times
+        if depth > 0:
+            self.verified_drafts += times
+        self.accepted_per_position += [0] * (accepted - len(self.accepted_per_position))
+        for position in range(accepted):
+            self.accepted_per_position[position] += times
 
 
 class WorkerSeries:
@@ -230,9 +255,6 @@ class ServerMetrics:
             self._saved_texts.set(counts.saved_texts)
             self._saved_bytes.set(counts.saved_bytes)
 
-    def set_worker_up(self, is_up: bool) -> None:
-        self._worker_up.set(int(is_up))
-
     def set_pool(self, workers: Sequence[WorkerStatus]) -> None:
         """Set the workers of the pool. A worker that has left the pool loses its series."""
         states = collections.Counter(worker.state for worker in workers)
@@ -243,28 +265,6 @@ class ServerMetrics:
         if drafters and drafters != self._drafters:
             self._drafters = drafters
             self.decode_time_of_drafters = NO_DECODE_TIME
-
-    def record_failover(self, cause: str, count: int = 1) -> None:
-        self._failovers.labels(cause).inc(count)
-
-    def record_respeculation(self, seconds: float) -> None:
-        """Record the time from the loss of a request's worker to its next proposal."""
-        self._respeculate.observe(seconds)
-
-    def record_worker_reconnect(self) -> None:
-        self._worker_reconnects.inc()
-
-    def record_generation_bump(self, count: int = 1) -> None:
-        """Count increases of a worker slot's generation number. Each makes the slot's replies in flight stale."""
-        self._generation_bumps.inc(count)
-
-    def record_sent(self, count: int) -> None:
-        """Count bytes that were sent to workers."""
-        self._sent_bytes.inc(count)
-
-    def record_wire_drop(self, cause: str, count: int = 1) -> None:
-        """Count messages that were dropped on arrival, by cause (for example stale, duplicate, corrupt)."""
-        self._wire_drops.labels(cause).inc(count)
 
     # The endpoint's side.
 
@@ -370,8 +370,8 @@ class ServerMetrics:
         self._round_stage = self._histogram("round_stage_seconds", "Time per round stage", _STAGE_SECONDS, "stage")
 
     def _make_link_series(self) -> None:
-        self._worker_up = self._gauge("worker_up", "1 while the drafter worker answers")
-        self._worker_reconnects = self._counter("worker_reconnects", "Reconnections to workers")
+        self.worker_up = self._gauge("worker_up", "1 while the drafter worker answers")
+        self.worker_reconnects = self._counter("worker_reconnects", "Reconnections to workers")
         self.proxy_restarts = self._counter("worker_proxy_restarts", "Restarts of UCX proxies, by cause", "cause")
         for cause in ProxyLostError.CAUSES:
             self.proxy_restarts.labels(cause)
@@ -380,15 +380,15 @@ class ServerMetrics:
             self._pool_workers.labels(state)
         self._by_worker = WorkerSeries()
         self._registry.register(self._by_worker)
-        self._failovers = self._counter("lease_takeovers", "Failovers to another worker, by cause", "cause")
+        self.failovers = self._counter("lease_takeovers", "Failovers to another worker, by cause", "cause")
         for cause in ("worker_down", "draining", "quarantined", "late", "refused", "chosen"):
-            self._failovers.labels(cause)
-        self._respeculate = self._histogram(
+            self.failovers.labels(cause)
+        self.respeculations = self._histogram(
             "request_respeculate_seconds", "Failover time, from losing a worker to the next proposal", _RECOVERY_SECONDS
         )
-        self._generation_bumps = self._counter("generation_bumps", "Slot generations that went up")
-        self._sent_bytes = self._counter("wire_sent_bytes", "Bytes sent to workers")
-        self._wire_drops = self._counter("wire_drops", "Messages dropped on arrival, by cause", "cause")
+        self.generation_bumps = self._counter("generation_bumps", "Slot generations that went up")
+        self.sent_bytes = self._counter("wire_sent_bytes", "Bytes sent to workers")
+        self.wire_drops = self._counter("wire_drops", "Messages dropped on arrival, by cause", "cause")
 
     def _counter(self, name: str, text: str, *labels: str) -> Counter:
         return Counter(PREFIX + name, text, labels, registry=self._registry)

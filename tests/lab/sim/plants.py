@@ -268,7 +268,7 @@ def _no_audit() -> list[Change]:
 
 def _no_quarantine() -> list[Change]:
     def shrug(self: DraftLink, lease: Any, reason: str, cause: str = "invalid_row") -> None:
-        self.discards[cause] += 1
+        self.counts.discards[cause] += 1
 
     return [(DraftLink, "invalid", shrug)]
 

@@ -456,7 +456,7 @@ class World:
         proposals = sum(spark.proposals for spark in self.sparks)
         options = self.options
         exercised = self.ledger.counts.copy()
-        exercised["moves_by_choice"] = sum(spark.source.failovers["chosen"] for spark in self.sparks)
+        exercised["moves_by_choice"] = sum(spark.source.counts.failovers["chosen"] for spark in self.sparks)
         alone = options.source is Source.COPIES
         allowed = {
             "adaptive": options.adaptive_depth and not alone,
@@ -500,6 +500,6 @@ def _held_by(spark: Host, slot_count: int) -> list[str]:
     found += [f"a round of slots {list(round_.asked)} is under way" for round_ in spark.engine.rounds.in_flight]
     if sorted(spark.engine.scheduler.free) != list(range(slot_count)):
         found.append(f"the engine's free slots are {spark.engine.scheduler.free}")
-    if missing := spark.asked - spark.proposals - spark.discards.total() - spark.source.discards.total():
+    if missing := spark.asked - spark.proposals - spark.discards.total() - spark.source.counts.discards.total():
         found.append(f"{missing} proposals were asked for, and neither consumed nor counted as discarded")
     return found

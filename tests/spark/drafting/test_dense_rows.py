@@ -127,7 +127,7 @@ def test_a_reconnect_keeps_dense_rows(parts: Parts, monkeypatch: pytest.MonkeyPa
     rig.turns(5)
     rig.wire.replace_worker(parts.worker(step_deadline_ms=600_000, dense_rows=True))
     rig.finish(reader)
-    assert rig.link.reconnects == 1
+    assert rig.link.counts.reconnects == 1
     assert seen == {0}
     assert reader.last.stats.verified > 40
     rig.check_idle()

@@ -52,7 +52,7 @@ def test_resets_reconnects_and_repeated_steps_are_audited_under_the_right_key(ri
         elif fault == "repeat":
             rig.wire.up = lambda frame: [frame, frame]
     rig.finish(reader)
-    assert rig.link.reconnects == 1
+    assert rig.link.counts.reconnects == 1
     assert rig.wire.sent.count(MessageType.RESET) >= 3
     assert rig.wire.sent.count(MessageType.OPEN) == 3
     assert audits(rig) == {"passed": reader.last.stats.verified}

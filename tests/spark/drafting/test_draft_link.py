@@ -67,7 +67,7 @@ def test_a_worker_that_comes_late_is_found_and_seeded(rig: Rig, undisturbed: lis
     assert reader.ids == undisturbed
     assert reader.last.stats.accepted > 0
     assert reader.last.stats.target_only_steps >= 5
-    assert rig.link.reconnects == 0  # it came, it did not come back
+    assert rig.link.counts.reconnects == 0  # it came, it did not come back
     rig.check_idle()
 
 
@@ -101,7 +101,7 @@ def test_a_restarted_worker_is_taken_again_within_the_request(rig: Rig, undistur
     before = reader.deltas[-1], len(reader.deltas)
     rig.finish(reader)
     assert reader.ids == undisturbed
-    assert rig.link.reconnects == 1
+    assert rig.link.counts.reconnects == 1
     assert any(any(d.from_draft) for d in reader.deltas[before[1] + 4 :])
     causes = {"refusal": {"hello_required": 1}, "send": {"send_failed": 1}}
     assert rig.labelled("proposal_discards_total") == causes[notices]
@@ -187,13 +187,13 @@ def test_the_links_own_deadline_bounds_the_wait(parts: Parts, undisturbed: list[
     started = CLOCK.now_s()
     rig.engine.step()
     assert 0.04 < CLOCK.now_s() - started < 0.07
-    assert rig.link.discards == {}  # taken over into the metrics
+    assert rig.link.counts.discards == {}  # taken over into the metrics
     assert rig.labelled("proposal_discards_total") == {"step_deadline": 1}
     assert not rig.link.up
     rig.wire.thaw()
     rig.finish(reader)
     assert reader.ids == undisturbed
-    assert rig.link.reconnects == 1
+    assert rig.link.counts.reconnects == 1
 
 
 def test_a_send_that_fails_discards_every_awaited_proposal_once(rig: Rig) -> None:
@@ -246,7 +246,7 @@ def test_a_repeated_frame_changes_nothing(rig: Rig, undisturbed: list[int], kind
     assert reader.ids == undisturbed
     assert sum(rig.labelled("wire_drops_total").values()) == 1
     assert rig.labelled("proposal_discards_total") == {}
-    assert rig.link.reconnects == 0
+    assert rig.link.counts.reconnects == 0
 
 
 @pytest.mark.parametrize("kind", [MessageType.OPEN, MessageType.CONTEXT, MessageType.STEP, MessageType.HELLO])
@@ -307,7 +307,7 @@ def test_a_slot_failure_between_rounds_does_not_carry_the_old_commit_over(rig: R
     assert slot.state is SlotState.DORMANT
     rig.finish(reader)
     assert reader.ids == undisturbed
-    assert rig.link.reconnects == 0  # a reset was enough
+    assert rig.link.counts.reconnects == 0  # a reset was enough
     assert rig.wire.sent.count(MessageType.RESET) == 1
     assert rig.total("generation_bumps_total") == 1
 
@@ -326,7 +326,7 @@ def test_a_refusal_by_our_own_side_starts_over_instead_of_ending_the_engine(
     assert "planted" in (rig.link.last_error or "")
     rig.finish(reader)
     assert rig.labelled("proposal_discards_total") == {"refused_locally": 1}
-    assert rig.link.reconnects == 1
+    assert rig.link.counts.reconnects == 1
     assert reader.ids == undisturbed
     rig.check_idle()
 
@@ -399,9 +399,9 @@ def test_credit_that_was_lost_with_a_frame_comes_back_with_a_new_start(parts: Pa
     hook = rig.wire.up = pick(MessageType.CONTEXT, drop, nth=1)
     reader = rig.ask([3 + i % 90 for i in range(60)], max_tokens=200)
     until = CLOCK.now_s() + 20
-    while not rig.link.reconnects and CLOCK.now_s() < until:
+    while not rig.link.counts.reconnects and CLOCK.now_s() < until:
         rig.engine.step()
-    assert (hook.hits, rig.link.reconnects) == (1, 1)
+    assert (hook.hits, rig.link.counts.reconnects) == (1, 1)
     rig.finish(reader)
     assert reader.last.stats.accepted > 0
     rig.check_idle()
@@ -444,10 +444,10 @@ def test_a_request_that_needs_no_credit_does_not_end_the_wait_of_one_that_does(p
     while not hook.hits and CLOCK.now_s() < until:
         rig.engine.step()
     short = rig.ask(PROMPT[:4], max_tokens=200)
-    while not rig.link.reconnects and CLOCK.now_s() < until and not short.finish:
+    while not rig.link.counts.reconnects and CLOCK.now_s() < until and not short.finish:
         rig.engine.step()
         CLOCK.advance(0.005)
-    assert rig.link.reconnects == 1
+    assert rig.link.counts.reconnects == 1
     assert any(d.from_draft[0] for d in short.deltas)
     rig.finish(long, short)
     assert long.last.stats.accepted > 0
@@ -530,7 +530,7 @@ def test_a_draining_worker_gets_its_slots_back_and_its_successor_is_found(rig: R
     rig.link._handshake.next_hello_ns = 0  # its deadline has passed
     rig.finish(reader)
     assert reader.ids == undisturbed
-    assert rig.link.reconnects == 1
+    assert rig.link.counts.reconnects == 1
     assert rig.wire.worker.counters.rounds > 0
     assert rig.labelled("proposal_discards_total") == {}
     rig.check_idle()
@@ -542,7 +542,7 @@ def test_a_lost_close_does_not_poison_the_slot(rig: Rig, undisturbed: list[int])
     first = rig.answer(PROMPT, max_tokens=TOKENS)
     assert hook.hits == 1
     second = rig.answer(PROMPT, max_tokens=TOKENS)
-    assert rig.link.reconnects == 1
+    assert rig.link.counts.reconnects == 1
     third = rig.answer(PROMPT, max_tokens=TOKENS)
     assert first.ids == second.ids == third.ids == undisturbed
     assert third.last.stats.target_only_steps <= 1
@@ -560,7 +560,7 @@ def test_a_reply_that_is_read_late_accuses_the_process_that_made_it(rig: Rig) ->
     rig.link.invalid(lease, "a row that came before")
     assert rig.link.up
     assert rig.link._handshake.quarantine == {accused} != {rig.link._channel.epoch()}
-    assert rig.link.discards == {"invalid_row": 1}
+    assert rig.link.counts.discards == {"invalid_row": 1}
     rig.finish(reader)
     rig.check_idle()
 

@@ -353,7 +353,7 @@ def test_a_worker_whose_rounds_keep_timing_out_loses_its_leases_and_rests(
     rig.pool.pump()
     assert rig.states() == ["late", "up"]
     assert rig.leases() == [0, 4]
-    assert rig.pool.failovers == {"late": 2}
+    assert rig.pool.counts.failovers == {"late": 2}
     end()
     late = rig.ask([9, 9, 9], max_tokens=20)
     rig.finish(late)

@@ -93,7 +93,7 @@ def test_a_later_turn_gets_the_drafts_of_a_miss_for_few_bytes(request, monkeypat
     first_answer = hit.answer(TEXT[:first_prompt]).ids
     turn = [*TEXT[:first_prompt], *first_answer, *TEXT[first_prompt : first_prompt + 20]]
     answer_tokens = 80
-    bytes_before = hit.link.sent_bytes
+    bytes_before = hit.link.counts.sent_bytes
     hit_drafts = record_drafts(hit, monkeypatch)
     miss_drafts = record_drafts(miss, monkeypatch)
 
@@ -110,7 +110,7 @@ def test_a_later_turn_gets_the_drafts_of_a_miss_for_few_bytes(request, monkeypat
     tap_bytes = BYTES_PER_TAP_VALUE * parts.drafter.config.tap_width * (WINDOW + answer_tokens)
     token_bytes = BYTES_PER_TOKEN * len(turn)
     step_bytes = MAX_STEP_BYTES * len(hit_drafts)
-    assert hit.link.sent_bytes - bytes_before < tap_bytes + token_bytes + step_bytes
+    assert hit.link.counts.sent_bytes - bytes_before < tap_bytes + token_bytes + step_bytes
     hit.check_idle()
 
 
@@ -316,9 +316,9 @@ def test_an_mtp_head_is_spared_only_what_it_can_have_kept(head):
     chats = [TEXT[start : start + 100] for start in (0, 100, 200)]
     for number in (0, 1, 0, 2, 1, 0, 0, 2):
         chats[number] += [*rig.answer(chats[number], max_tokens=12).ids, 5]
-    sent = rig.link.sent_bytes
+    sent = rig.link.counts.sent_bytes
     rig.answer(chats[2], cache_salt="another")
-    assert rig.link.sent_bytes - sent > BYTES_PER_TAP_VALUE * head.drafter.config.tap_width * len(chats[2])
+    assert rig.link.counts.sent_bytes - sent > BYTES_PER_TAP_VALUE * head.drafter.config.tap_width * len(chats[2])
     assert rig.wire.worker.counters.failed_steps == 0
 
 

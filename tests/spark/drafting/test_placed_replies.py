@@ -58,7 +58,7 @@ def test_the_engines_link(endpoint: str) -> None:
         for event in ready.values():
             assert read_proposal(event, LAYOUT.vocab_size).tokens == [TOKEN] * DEPTH
             event.lease.release()
-    assert (dict(link.discards), sum(link.drops.values())) == ({}, 0)
+    assert (dict(link.counts.discards), sum(link.drops.values())) == ({}, 0)
     link.close()
 
 

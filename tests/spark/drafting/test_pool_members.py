@@ -45,13 +45,13 @@ def test_a_worker_joins_while_requests_run(parts: Parts, undisturbed: list[list[
 def test_a_member_that_is_removed_hands_over_and_is_closed(parts: Parts, undisturbed: list[list[int]]) -> None:
     rig = build_pool_rig(parts)
     readers = start(rig)
-    reconnects, drops = rig.pool.reconnects, rig.pool.drops
+    reconnects, drops = rig.pool.counts.reconnects, rig.pool.drops
     rig.pool.set_members([rig.member(rig.wires[1])])
     rig.turns(2)
     assert rig.leases() == [4]
     assert rig.wires[0].closed
     assert rig.wires[0].worker.free_slots == 4
-    assert (rig.pool.reconnects, rig.pool.drops) == (reconnects, drops)
+    assert (rig.pool.counts.reconnects, rig.pool.drops) == (reconnects, drops)
     check_text(rig, readers, undisturbed)
     assert rig.labelled("lease_takeovers_total") == {"draining": 2}
     assert rig.labelled("proposal_discards_total") == {}
@@ -177,7 +177,7 @@ def test_a_round_that_was_asked_for_is_never_asked_for_again(parts: Parts) -> No
     steps = [wire.sent.count(MessageType.STEP) for wire in rig.wires]
     assert rig.pool.collect(rig.pool.step([request])) == {}
     assert [wire.sent.count(MessageType.STEP) for wire in rig.wires] == steps
-    assert rig.pool.discards == {"round_used": 1}
+    assert rig.pool.counts.discards == {"round_used": 1}
 
 
 def test_a_reply_of_the_old_process_is_not_believed_at_the_new_connection(
@@ -192,7 +192,7 @@ def test_a_reply_of_the_old_process_is_not_believed_at_the_new_connection(
     wire.down = lambda frame: [frame]
     wire.replace_worker(parts.worker(step_deadline_ms=600_000))
     rig.turns(3)
-    assert rig.pool.reconnects == 1
+    assert rig.pool.counts.reconnects == 1
     before = sum(rig.pool.drops.values())
     for frame in replies:
         wire.deliver(frame)

@@ -9,8 +9,8 @@ from dspark_spark.drafting.draft_link import DraftLink
 from dspark_spark.drafting.draft_pool import DraftPool
 from dspark_spark.drafting.link.channel import LinkChannel
 from dspark_spark.drafting.pool_members import PoolMember
+from dspark_spark.monitoring.link_reporter import LinkReporter
 from dspark_spark.monitoring.metrics import ServerMetrics
-from dspark_spark.monitoring.tally import LinkReporter
 from tests.benchmarks.wire import SPARSE
 
 

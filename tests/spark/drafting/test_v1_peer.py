@@ -183,7 +183,7 @@ def test_a_lost_link_with_a_secret_comes_back(parts: Parts) -> None:
     rig.wire.replace_worker(parts.worker(step_deadline_ms=600_000, **both))
     rig.answer(PROMPT, max_tokens=16)
     assert rig.link.up
-    assert rig.link.reconnects == 1
+    assert rig.link.counts.reconnects == 1
 
 
 # -- from files, over a socket ---------------------------------------------------------------------------------

@@ -235,7 +235,7 @@ def test_rounds_are_cut_and_everything_goes_on(
         assert reader.ids == plain(parts, max_tokens=60).ids
     assert rig.total("draft_audits_total") == stats.drafted  # cut or not, every draw was repeated
     assert rig.labelled("proposal_discards_total") == {}
-    assert rig.link.generation_bumps == 0
+    assert rig.link.counts.generation_bumps == 0
     rig.check_books()
     rig.check_idle()
 

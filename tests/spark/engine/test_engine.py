@@ -206,7 +206,7 @@ def test_no_random_number_is_drawn_twice(rig: Rig, monkeypatch: pytest.MonkeyPat
     rig.finish(reader)
     generations = {key[0].generation for key in drawn if key[1] is Domain.PROPOSAL}  # type: ignore[attr-defined]
     assert generations == {0, 1}
-    assert rig.link.reconnects == 1
+    assert rig.link.counts.reconnects == 1
     assert max(drawn.values()) == 1
     assert {key[1] for key in drawn} >= {Domain.PROPOSAL, Domain.ACCEPTANCE, Domain.TARGET_ONLY}
 

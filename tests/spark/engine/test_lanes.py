@@ -291,8 +291,8 @@ def test_resets_reconnects_and_lost_rounds_do_not_change_the_text(rig: Rig, part
     assert reader.ids == without_a_drafter(parts, "match", max_tokens=160)
     assert stats.rounds > 5
     assert stats.drafted > stats.verified
-    assert rig.link.reconnects > 0
-    assert rig.link.generation_bumps > 0
+    assert rig.link.counts.reconnects > 0
+    assert rig.link.counts.generation_bumps > 0
     rig.check_idle()
 
 

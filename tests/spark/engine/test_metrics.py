@@ -13,8 +13,8 @@ from dspark_spark.drafting.leases import WorkerState, WorkerStatus
 from dspark_spark.engine.api import GenerateRequest, QueueState, SamplingParams
 from dspark_spark.engine.async_engine import EngineBridge
 from dspark_spark.engine.queue_watch import QueueWatch
+from dspark_spark.monitoring.link_reporter import LinkReporter
 from dspark_spark.monitoring.metrics import CONTENT_TYPE, RoundRecord, ServerMetrics
-from dspark_spark.monitoring.tally import LinkReporter
 
 
 def samples(metrics: ServerMetrics) -> dict[str, float]:
@@ -108,11 +108,11 @@ def test_round_adds_up() -> None:
 def test_link_and_load() -> None:
     metrics = ServerMetrics(1)
     metrics.set_load(running=3, waiting=2)
-    metrics.set_worker_up(True)
-    metrics.record_worker_reconnect()
-    metrics.record_generation_bump(4)
-    metrics.record_wire_drop("stale")
-    metrics.record_wire_drop("corrupt", 2)
+    metrics.worker_up.set(1)
+    metrics.worker_reconnects.inc()
+    metrics.generation_bumps.inc(4)
+    metrics.wire_drops.labels("stale").inc()
+    metrics.wire_drops.labels("corrupt").inc(2)
     seen = samples(metrics)
     assert (seen["dspark:num_requests_running"], seen["dspark:num_requests_waiting"]) == (3, 2)
     assert seen["dspark:worker_up"] == 1
@@ -120,7 +120,7 @@ def test_link_and_load() -> None:
     assert seen["dspark:generation_bumps_total"] == 4
     assert seen["dspark:wire_drops_total{cause=stale}"] == 1
     assert seen["dspark:wire_drops_total{cause=corrupt}"] == 2
-    metrics.set_worker_up(False)
+    metrics.worker_up.set(0)
     assert samples(metrics)["dspark:worker_up"] == 0
 
 
@@ -151,8 +151,8 @@ def test_what_a_worker_gives_has_series_once_it_is_known() -> None:
 def test_takeovers_and_recoveries_are_published_once() -> None:
     metrics, pool = ServerMetrics(1), DraftPool([])
     reporter = LinkReporter(metrics)
-    pool.failovers["late"] += 2
-    pool.respeculations += [0.5, 1.5]
+    pool.counts.failovers["late"] += 2
+    pool.counts.respeculations += [0.5, 1.5]
     reporter.publish(pool)
     reporter.publish(pool)
     seen = samples(metrics)

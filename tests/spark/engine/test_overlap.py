@@ -239,7 +239,7 @@ def test_a_worker_that_dies_with_both_groups_asked(rig: Rig, parts: Parts) -> No
     rig.link._handshake.next_hello_ns = 0
     rig.finish(*readers)
     assert all(r.last.stats.drafted > d for r, d in zip(readers, drafted, strict=True))
-    assert rig.link.reconnects == 1
+    assert rig.link.counts.reconnects == 1
     assert sum(rig.labelled("proposal_discards_total").values()) == rig.labelled("target_only_steps_total")["discarded"]
     assert [reader.ids for reader in readers[::2]] == expected(parts, max_tokens=80)[::2]  # the greedy ones
     rig.check_books()

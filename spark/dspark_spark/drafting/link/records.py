@@ -17,7 +17,10 @@ class HandshakeFacts(NamedTuple):
 
 @dataclass(slots=True)
 class LinkCounts:
-    """The counters behind the drafting metrics. The links of a pool share one instance."""
+    """The counters behind the drafting metrics. The links of a pool share one instance.
+
+    Whoever reads `discards`, `failovers`, `proxy_restarts` or `respeculations` clears them.
+    """
 
     discards: Counter[str] = field(default_factory=Counter)  # proposals that were late, lost or invalid, by cause
     failovers: Counter[str] = field(default_factory=Counter)  # moves of a request to another worker, by cause
