@@ -13,13 +13,14 @@ from statistics import median
 
 from dspark.bench.report import three_quartiles
 from dspark.models.segments import Segment
+from tests.benchmarks import packed_probes
 from tests.benchmarks.timed_passes import PassTimer, Setup, tokens_from
 
 
 def time_prompt(model, cache, prompt, chunk_tokens):
     """Return the seconds that the prompt takes, and the bytes of experts that its chunks read."""
     expert_bytes = ctypes.c_int64()
-    model.count_expert_bytes(expert_bytes)
+    packed_probes.count_expert_bytes(model, expert_bytes)
     last_layer = model.config.layers - 1  # without a tap, it would skip its FFN
     started_s = time.perf_counter()
     for start in range(0, len(prompt), chunk_tokens):

@@ -29,6 +29,7 @@ from dspark.errors import UserError
 from dspark.models.engines.packed.target import PackedTarget
 from dspark.models.engines.packed.weights import best_instructions
 from dspark.models.segments import Segment, Target
+from tests.benchmarks import packed_probes
 from tests.benchmarks.timed_passes import COMPUTED_TOKENS, as_packed, fill_slot, tokens_from
 
 ROWS = (1, 2, 4, 6)
@@ -51,7 +52,7 @@ def run(model: Target, context: int, repetitions: int, text: Sequence[int]) -> d
     def cases(slot: int) -> dict[str, Callable[[], object]]:
         return {
             READING: model.read_weights,
-            MULTIPLYING: partial(model.benchmark_multiplications, 6),
+            MULTIPLYING: partial(packed_probes.benchmark_multiplications, model, 6),
             **{f"{rows} row(s)": partial(forward, [segment(slot, context, rows)]) for rows in ROWS},
             f"{STREAMS} requests": partial(forward, [segment(each, context, 1) for each in range(STREAMS)]),
         }
@@ -88,7 +89,8 @@ def slowed(model: Target, context: int, repetitions: int, text: Sequence[int]) -
     passes["prompt"] = _segment(text, 1, 0, min(context, PROMPT_TOKENS))
 
     def timed(segment: Segment, threads: int, work_ns: ctypes.c_int64 | None = None) -> float:
-        packed.use_threads(threads, work_ns)
+        packed.use_threads(threads)
+        packed_probes.slow_last_thread(packed, work_ns)
         rows = [len(segment.tokens) - 1] if segment.slot else None
         return milliseconds(partial(packed.forward, cache, [segment], logit_rows=rows))
 

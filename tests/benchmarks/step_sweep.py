@@ -43,7 +43,7 @@ from dspark.models.config import DecoderConfig, LayerSizes, kv_bytes_per_token
 from dspark.models.engines.packed.target import PackedTarget
 from dspark.models.engines.packed.weights import best_instructions
 from dspark.process.output import tables
-from tests.benchmarks import timed_passes
+from tests.benchmarks import packed_probes, timed_passes
 from tests.benchmarks.timed_passes import Pass, PassTimer, Setup
 
 SHORT_CONTEXT = 64
@@ -159,12 +159,12 @@ def _time_pass(timer: PassTimer, one: Pass) -> dict[str, float]:
     """Time a pass, and then a plain reading of as many bytes as it has touched."""
     model = timer.model
     expert_bytes = ctypes.c_int64()
-    model.count_expert_bytes(expert_bytes)
+    packed_probes.count_expert_bytes(model, expert_bytes)
     pass_ms = timer.time_ms(one)
-    model.count_expert_bytes(None)
-    weight_bytes = model.dense_weight_bytes() + expert_bytes.value
+    packed_probes.count_expert_bytes(model, None)
+    weight_bytes = packed_probes.dense_weight_bytes(model) + expert_bytes.value
     touched_bytes = weight_bytes + _state_bytes(model.config) + kv_bytes_read(model, one)
-    reading_ms = milliseconds(lambda: model.read_bytes(touched_bytes))
+    reading_ms = milliseconds(lambda: packed_probes.read_bytes(model, touched_bytes))
     figures = {"ms": pass_ms, "touched_mb": touched_bytes / 1e6, "over_reading": pass_ms / reading_ms}
     if model.config.experts:
         figures["experts_mb"] = expert_bytes.value / 1e6
@@ -179,8 +179,9 @@ def _attention_figures(model: PackedTarget, one: Pass, attention_ms: float) -> d
     in_floats = model.kv_bytes > 1 or model.config.indexer is not None
     return {
         "attention_ms": attention_ms,
-        "attention_over_reading": attention_ms / milliseconds(lambda: model.read_bytes(kv_bytes)),
-        "attention_over_arithmetic": attention_ms / milliseconds(lambda: model.multiply(products, in_floats=in_floats)),
+        "attention_over_reading": attention_ms / milliseconds(lambda: packed_probes.read_bytes(model, kv_bytes)),
+        "attention_over_arithmetic": attention_ms
+        / milliseconds(lambda: packed_probes.multiply(model, products, in_floats=in_floats)),
     }
 
 

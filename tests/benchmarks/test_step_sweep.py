@@ -15,7 +15,7 @@ from dspark.models.engines.packed.target import PackedTarget
 from dspark.models.segments import Segment
 from dspark.native import step_library
 from dspark.random_models.tiny_pair import write_target
-from tests.benchmarks import step_sweep
+from tests.benchmarks import packed_probes, step_sweep
 from tests.benchmarks.timed_passes import COMPUTED_TOKENS, Pass, PassTimer, Setup, fill_slot
 from tests.dspark.models.random_sources import source_of
 
@@ -48,11 +48,11 @@ def test_a_slot_is_filled_with_copies_of_a_short_prompt():
 
 def test_a_pass_counts_each_chosen_expert_once():
     model = packed(replace(RECURRENT_MOE, delta_net=None))
-    one_row_bytes = model.read_weights() - model.dense_weight_bytes()
+    one_row_bytes = model.read_weights() - packed_probes.dense_weight_bytes(model)
 
     def counted(tokens):
         total = ctypes.c_int64()
-        model.count_expert_bytes(total)
+        packed_probes.count_expert_bytes(model, total)
         model.forward(model.new_cache(1, 2048), [Segment(0, 0, tokens)])
         return total.value
 

@@ -282,15 +282,6 @@ class PackedNetwork:
         taps = np.ascontiguousarray(taps)
         self._call_native(cache, step_library.TapInputs(fc, norm, kernels.address_of(taps)), self.threads)
 
-    def use_threads(self, threads: int, work_ns: ctypes.c_int64 | None = None) -> None:
-        """Set the number of threads for later passes.
-
-        `work_ns` is for a measurement. With it, the last thread works at half speed, and all threads add to it how long
-        their work would have taken at full speed.
-        """
-        self.threads = threads
-        self._pass_args.work_ns = None if work_ns is None else ctypes.pointer(work_ns)
-
     def read_weights(self) -> int:
         """Benchmark reading the weights of a one-token pass, without computing. Return their bytes."""
         size = sum(outputs * matrix.column_bytes for matrix, outputs in pass_costs.matrices_per_token(self._network))
@@ -303,27 +294,6 @@ class PackedNetwork:
             self.panels.native.dspark_step_benchmark_read(
                 self.panels.base, min(size - start, self.panels.size), self.threads
             )
-
-    def dense_weight_bytes(self) -> int:
-        """Return the size of the matrices that every pass reads whole, which are all but the routed experts."""
-        return sum(matrix.out_features * matrix.column_bytes for matrix in pass_costs.dense_matrices(self._network))
-
-    def count_expert_bytes(self, total: ctypes.c_int64 | None) -> None:
-        """Let later passes add to `total` the bytes of the distinct experts that they read. None ends that."""
-        self._pass_args.expert_bytes = None if total is None else ctypes.pointer(total)
-
-    def benchmark_multiplications(self, rows: int) -> int:
-        """Benchmark the int8 multiplications of a pass of `rows` tokens, without reading. Return their number."""
-        count = rows * sum(
-            outputs * matrix.in_features for matrix, outputs in pass_costs.matrices_per_token(self._network)
-        )
-        self.multiply(count, in_floats=False)
-        return count
-
-    def multiply(self, count: int, *, in_floats: bool) -> None:
-        """Do `count` products of floats or of bytes in registers, and read nothing."""
-        run = self.panels.native.dspark_step_benchmark_multiply
-        run(self.panels.instruction_set_id, count, in_floats, self.threads)
 
     def vector(self, name: str) -> int:
         """Return the address of a vector's fp32 copy, which lives as long as this network."""

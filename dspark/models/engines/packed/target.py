@@ -7,7 +7,6 @@ one request's part of the KV cache, and a *segment* is its new tokens.
 The kernels are batch-invariant, so the output is the same with and without speculation, alone and in a batch.
 """
 
-import ctypes
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from itertools import accumulate, pairwise
@@ -166,9 +165,9 @@ class PackedTarget:
     def free_slot(self, cache: PackedCache, slot: int, keep: int = 0) -> None:
         cache.free_slot(slot, keep)
 
-    def use_threads(self, threads: int, work_ns: ctypes.c_int64 | None = None) -> None:
-        """Set the number of threads for later passes, as `PackedNetwork.use_threads` describes."""
-        self._network.use_threads(threads, work_ns)
+    def use_threads(self, threads: int) -> None:
+        """Set the number of threads for later passes."""
+        self._network.threads = threads
 
     def use_thread_tuner(self, tuner: ThreadTuner | None) -> None:
         """Let `tuner` choose the threads of large batches. With None, they get as many as other passes."""
@@ -177,26 +176,6 @@ class PackedTarget:
     def read_weights(self) -> int:
         """Benchmark reading the weights of a one-token pass, without computing. Return their bytes."""
         return self._network.read_weights()
-
-    def benchmark_multiplications(self, rows: int) -> int:
-        """Benchmark the multiplications of a pass of `rows` tokens, without reading weights. Return their number."""
-        return self._network.benchmark_multiplications(rows)
-
-    def read_bytes(self, size: int) -> None:
-        """Benchmark reading `size` bytes of the weights, without computing."""
-        self._network.read_bytes(size)
-
-    def multiply(self, count: int, *, in_floats: bool) -> None:
-        """Benchmark `count` multiplications of floats or of bytes, without reading memory."""
-        self._network.multiply(count, in_floats=in_floats)
-
-    def dense_weight_bytes(self) -> int:
-        """Return the size of the weights that every pass reads, which are all but the routed experts."""
-        return self._network.dense_weight_bytes()
-
-    def count_expert_bytes(self, total: ctypes.c_int64 | None) -> None:
-        """Count the experts that later passes read, as `PackedNetwork.count_expert_bytes` describes."""
-        self._network.count_expert_bytes(total)
 
     def forward(
         self,

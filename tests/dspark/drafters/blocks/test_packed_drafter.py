@@ -241,7 +241,7 @@ def test_a_convolution_reads_no_row_of_another_request():
     alone = dflash2_logits(drafter, others=0)
     assert np.isfinite(alone).sum(axis=1).tolist() == [16] * 4
     for threads in (1, 3):
-        drafter._network.use_threads(threads)
+        drafter._network.threads = threads
         assert np.array_equal(dflash2_logits(drafter, others=3), alone)
 
 

@@ -20,6 +20,7 @@ from dspark.targets.source import open_target
 from dspark_proto import Lane
 from dspark_workers import draft_savings, server
 from dspark_workers.chain import ChainSampler, ProposalBuilder
+from tests.benchmarks import packed_probes
 from tests.dspark.drafters.translation.vocabularies import copy_with_another_token
 
 pytestmark = pytest.mark.skipif(step_library.library() is None, reason="the compiled pass is not built")
@@ -215,7 +216,7 @@ def test_only_a_draft_model_that_a_small_target_waits_for_gets_five_bits(sibling
         settings = server.WorkerSettings(
             "tcp://127.0.0.1:0", str(packed_pair.target), drafter, dtype="packed", **options
         )
-        return server.build(settings)._sampler.drafter._contexts._model.dense_weight_bytes()
+        return packed_probes.dense_weight_bytes(server.build(settings)._sampler.drafter._contexts._model)
 
     in_eight_bits = weight_bytes()
     assert weight_bytes(parent_pid=1) < 0.75 * in_eight_bits
