@@ -9,56 +9,21 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final
 
+from . import hello, messages
 from .bodies import BodyDescriptor
 from .buffers import ZEROS, Buffer, aligned, byte_view
 from .canonical import decode_canonical, encode_canonical
 from .checksums import BODY_CHECKSUMS, crc32c
 from .errors import LocalProtocolError, RemoteProtocolError
-from .hello import Accept, Challenge, Hello, Reject
 from .limits import BODY_BYTES_MAX, PREFIX_BYTES
-from .messages import (
-    Cancel,
-    Close,
-    Commit,
-    Completion,
-    Context,
-    Drain,
-    ErrorMessage,
-    Message,
-    Open,
-    Ping,
-    Pong,
-    Reset,
-    Row,
-    Stats,
-    Step,
-)
+from .messages import Message
 from .prefix import NO_KEY, Key, Keyed, Prefix, read_prefix, write_prefix
 from .registry import ErrorCode, MessageType
 
 MESSAGES: Final[dict[MessageType, type[Message]]] = {
-    kind.TYPE: kind
-    for kind in (
-        Hello,
-        Accept,
-        Reject,
-        Challenge,
-        Open,
-        Context,
-        Step,
-        Row,
-        Completion,
-        Commit,
-        Reset,
-        Cancel,
-        Close,
-        Ping,
-        Pong,
-        Drain,
-        ErrorMessage,
-        Stats,
-    )
+    kind.TYPE: kind for module in (hello, messages) for kind in vars(module).values() if hasattr(kind, "TYPE")
 }
+"""The class of each type of message."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -219,7 +219,7 @@ def hello_message(
         compat=compat,
         epoch=parameters.epoch,
         serial=serial,
-        **_capacities(parameters),
+        **capacities_of(parameters),
         checksums=parameters.checksums,
         reply_bytes=largest_reply(depth, support, dense, parameters.compatibility.vocab_size, version),
         capabilities=_capabilities(parameters, version),
@@ -235,7 +235,7 @@ def _capabilities(side: HelloParameters | Negotiated, version: WireVersion) -> i
     return dense_rows_bit | bare_tokens_bit
 
 
-def _capacities(source: HelloParameters | Hello | Accept | Negotiated) -> dict[str, int]:
+def capacities_of(source: HelloParameters | Hello | Accept | Negotiated) -> dict[str, int]:
     return {capacity.name: getattr(source, capacity.name) for capacity in CAPACITIES}
 
 
@@ -314,8 +314,8 @@ def negotiate(local: HelloParameters, hello: Hello, version: WireVersion = WireV
     vocab_size = local.compatibility.vocab_size
     if hello.reply_bytes != largest_reply(hello.max_depth, hello.max_support, dense, vocab_size, version):
         raise RemoteProtocolError(ErrorCode.BAD_NEGOTIATION, "HELLO.reply_bytes")
-    offered = _capacities(hello)
-    capacities = {name: min(value, offered[name]) for name, value in _capacities(local).items()}
+    offered = capacities_of(hello)
+    capacities = {name: min(value, offered[name]) for name, value in capacities_of(local).items()}
     checksum = _common_checksum(local.checksums & hello.checksums)
     capabilities = hello.capabilities & _capabilities(local, version)
     return _negotiated(local, capacities, checksum, hello.epoch, capabilities, version)
@@ -365,7 +365,7 @@ def accept_message(local: HelloParameters, hello: Hello, agreed: Negotiated) -> 
         epoch=local.epoch,
         verifier_epoch=hello.epoch,
         serial=hello.serial,
-        **_capacities(agreed),
+        **capacities_of(agreed),
         checksum_kind=agreed.checksum,
         tap_row_bytes=agreed.tap_row_bytes,
         reply_bytes=agreed.reply_bytes,
@@ -383,7 +383,7 @@ def accepted_terms(local: HelloParameters, accept: Accept, version: WireVersion)
         raise RemoteProtocolError(ErrorCode.BAD_VERSION, "ACCEPT.wire_version")
     if accept.compat_hash != sha256(compatibility_for(local.compatibility, version).encoded()).digest():
         raise RemoteProtocolError(ErrorCode.INCOMPATIBLE, "ACCEPT.compat_hash")
-    capacities = _capacities(accept)
+    capacities = capacities_of(accept)
     for name, value in capacities.items():
         if value > getattr(local, name):
             raise RemoteProtocolError(ErrorCode.BAD_NEGOTIATION, f"ACCEPT.{name}")

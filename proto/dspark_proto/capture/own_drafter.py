@@ -14,7 +14,7 @@ from ..events import ContextArrived, HelloReceived, StepArrived
 from ..hello import Accept, Hello
 from ..limits import VOCAB_MAX
 from ..messages import STATUS_OK, Completion, StepItem
-from ..negotiation import HelloParameters, compatibility_of
+from ..negotiation import HelloParameters, capacities_of, compatibility_of
 from ..prefix import Key
 from ..registry import Capability, ErrorCode, Representation, WireVersion, version_text
 from ..rows import ENTRY_BYTES, ReplyLayout, check_reply, implied_entries
@@ -123,13 +123,8 @@ def _captured_parameters(frames: list[Entry]) -> HelloParameters:
             return HelloParameters(
                 compatibility_of(hello),
                 epoch=message.epoch,
-                max_slots=message.max_slots,
-                max_depth=message.max_depth,
-                max_support=message.max_support,
-                max_in_flight=message.max_in_flight,
-                context_credit_rows=message.context_credit_rows,
-                heartbeat_ms=message.heartbeat_ms,
-                step_deadline_ms=message.step_deadline_ms,
+                **capacities_of(message),
+                authentication=None,
                 checksums=1 << (message.checksum_kind - 1),  # a mask with only the negotiated algorithm
                 dense_rows=bool(message.capabilities & Capability.DENSE_ROWS.mask),
                 versions=_negotiated_versions(message),

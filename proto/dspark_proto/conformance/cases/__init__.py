@@ -1,1 +1,1 @@
-"""The conformance cases, in one module for each role and topic. `catalogue` lists the modules."""
+"""The conformance cases, in one module for each role and topic. `catalogue` collects them."""
