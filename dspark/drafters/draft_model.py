@@ -22,7 +22,7 @@ from numpy.typing import NDArray
 
 from dspark.drafters.blocks.drafter_layouts import LAYOUTS
 from dspark.drafters.draft_window import limit_to_window
-from dspark.drafters.kind import Drafter, LoadSettings, RequiredTensors
+from dspark.drafters.kind import Drafter, LoadSettings, RequiredTensors, build_compatibility
 from dspark.drafters.small_model.branches import MAX_TREE_TOKENS
 from dspark.drafters.small_model.contexts import MAX_STATES_PER_LINE, DraftingModel, ModelContexts
 from dspark.drafters.small_model.drafter import GPU_PREFILL_CHUNK_TOKENS, ModelDrafter
@@ -47,7 +47,7 @@ from dspark.targets import identity, token_table
 from dspark.targets.outline import TargetOutline
 from dspark.targets.source import EMBEDDED, LocatedTarget, locate, open_target
 from dspark.targets.token_table import TokenTable
-from dspark_proto import Compatibility, Dtype
+from dspark_proto import Compatibility
 
 if TYPE_CHECKING:
     from dspark.models.engines.on_torch.target import TorchTarget
@@ -135,16 +135,8 @@ class ModelSpec:
         self.download()
         self.source.digest_whole_files = target.digest_whole_files
         draft_vocab_size = self.shared_vocab_size if has_same_vocab else self.vocab_size
-        return Compatibility(
-            vocab_size=self.vocab_size,
-            token_map_hash=identity.token_map_hash(np.arange(draft_vocab_size)),
-            draft_identity=self.source.identity(),
-            target_identity=target.identity(),
-            tokenizer_hash=tokenizer_hash,
-            tap_layers=(),
-            tap_dtype=Dtype.BF16,
-            tap_width=0,
-        )
+        draft_ids_hash = identity.token_map_hash(np.arange(draft_vocab_size))
+        return build_compatibility(self, target, tokenizer_hash, self.source.identity(), draft_ids_hash)
 
     def engine(self, options: ModelEngineOptions) -> ModelEngine:
         """Return the engine that a worker with these options would choose. Raises ModelConfigError."""

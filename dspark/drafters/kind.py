@@ -27,8 +27,9 @@ from dspark.models.engines.engine import AUTO, ModelEngineOptions
 from dspark.models.engines.footprint import Footprint
 from dspark.models.engines.shares import Shareable
 from dspark.models.segments import EMBEDDING_TAP, FINAL_NORM, Logits, Taps, Target
+from dspark.targets.identity import token_map_hash
 from dspark.targets.outline import TargetOutline
-from dspark_proto import Compatibility, Lane
+from dspark_proto import Compatibility, Dtype, Lane
 
 if TYPE_CHECKING:
     from dspark.drafters.round_buffers import RoundBuffers
@@ -139,6 +140,22 @@ def drafts_in_passes(spec: DrafterSpec) -> bool:
 def wire_tap_layers(target_layer_ids: Sequence[int]) -> tuple[int, ...]:
     """Return the `tap_layers` of a `Compatibility` for a drafter's taps."""
     return tuple(_EMBEDDING_TAP_IN_HELLO if layer == EMBEDDING_TAP else layer for layer in target_layer_ids)
+
+
+def build_compatibility(
+    spec: DrafterSpec, target: TargetOutline, tokenizer_hash: bytes, draft_identity: str, draft_ids_hash: bytes = b""
+) -> Compatibility:
+    """Return the identity of a drafter in HELLO. Without `draft_ids_hash`, it drafts the target's whole vocabulary."""
+    return Compatibility(
+        vocab_size=spec.vocab_size,
+        token_map_hash=draft_ids_hash or token_map_hash(np.arange(spec.vocab_size)),
+        draft_identity=draft_identity,
+        target_identity=target.identity(),
+        tokenizer_hash=tokenizer_hash,
+        tap_layers=wire_tap_layers(spec.target_layer_ids),
+        tap_dtype=Dtype.BF16,
+        tap_width=spec.tap_width // max(1, len(spec.target_layer_ids)),
+    )
 
 
 def final_tap_width(target: DecoderConfig | TargetSizes) -> int | None:

@@ -18,7 +18,7 @@ from dspark.drafters.blocks.network import BlockNetwork
 from dspark.drafters.blocks.shapes import drafter_shapes
 from dspark.drafters.blocks.stored_drafter import StoredDrafter
 from dspark.drafters.draft_window import limit_to_window
-from dspark.drafters.kind import Drafter, LoadSettings, RequiredTensors, wire_tap_layers
+from dspark.drafters.kind import Drafter, LoadSettings, RequiredTensors, build_compatibility
 from dspark.hub.hub import LocatedModel, locate_drafter
 from dspark.models.config import DecoderConfig, ModelConfigError, TargetSizes, add_path_to_errors
 from dspark.models.engines.engine import ModelEngineOptions
@@ -27,7 +27,7 @@ from dspark.models.engines.shares import RankShare
 from dspark.models.files import safetensors_file
 from dspark.models.files.weight_digests import file_digest
 from dspark.targets.outline import TargetOutline, tensor_filter
-from dspark_proto import Compatibility, Dtype
+from dspark_proto import Compatibility
 
 METHOD = "dspark"
 
@@ -115,16 +115,7 @@ class CheckpointSpec:
     def compatibility(self, target: TargetOutline, tokenizer_hash: bytes) -> Compatibility:
         self.download()
         name = handshake_name(StoredDrafter(self.location), target.digest_whole_files)
-        return Compatibility(
-            vocab_size=self.vocab_size,
-            token_map_hash=name.token_map_hash,
-            draft_identity=name.draft_identity,
-            target_identity=target.identity(),
-            tokenizer_hash=tokenizer_hash,
-            tap_layers=wire_tap_layers(self.target_layer_ids),
-            tap_dtype=Dtype.BF16,
-            tap_width=self.network.tap_size,
-        )
+        return build_compatibility(self, target, tokenizer_hash, name.draft_identity, name.token_map_hash)
 
 
 def claims(where: str) -> bool:

@@ -18,17 +18,16 @@ from dspark.drafters.deepseek_v4 import releases, tensors
 from dspark.drafters.deepseek_v4.checkpoint import V4Checkpoint
 from dspark.drafters.deepseek_v4.config import V41, V4Config
 from dspark.drafters.draft_window import limit_to_window
-from dspark.drafters.kind import Drafter, LoadSettings, RequiredTensors
+from dspark.drafters.kind import Drafter, LoadSettings, RequiredTensors, build_compatibility
 from dspark.hub import hub
 from dspark.hub.model_files import find_files, read_model_config
 from dspark.models.config import DecoderConfig, ModelConfigError, TargetSizes
 from dspark.models.engines.engine import PACKED, ModelEngineOptions
 from dspark.models.engines.footprint import Footprint
 from dspark.models.files.weight_files import has_drafter
-from dspark.targets.identity import token_map_hash
 from dspark.targets.outline import SourceOutline, TargetOutline, weights_identity
 from dspark.targets.source import EMBEDDED
-from dspark_proto import Compatibility, Dtype
+from dspark_proto import Compatibility
 
 if TYPE_CHECKING:
     from dspark.drafters.deepseek_v4.network import V4Network
@@ -77,16 +76,8 @@ class V4Spec:
         return self.checkpoint.required_tensors(target)
 
     def compatibility(self, target: TargetOutline, tokenizer_hash: bytes) -> Compatibility:
-        return Compatibility(
-            vocab_size=self.vocab_size,
-            token_map_hash=token_map_hash(np.arange(self.vocab_size)),
-            draft_identity=weights_identity(self.checkpoint.files, target.digest_whole_files, of_drafter=True),
-            target_identity=target.identity(),
-            tokenizer_hash=tokenizer_hash,
-            tap_layers=self.target_layer_ids,
-            tap_dtype=Dtype.BF16,
-            tap_width=self.checkpoint.config.hidden_size,
-        )
+        digest = weights_identity(self.checkpoint.files, target.digest_whole_files, of_drafter=True)
+        return build_compatibility(self, target, tokenizer_hash, digest)
 
 
 def inside(target_name: str, revision: str | None = None, outline: TargetOutline | None = None) -> str | None:

@@ -10,10 +10,8 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-import numpy as np
-
 from dspark.drafters.draft_window import limit_to_window
-from dspark.drafters.kind import Drafter, LoadSettings, RequiredTensors, final_tap_width
+from dspark.drafters.kind import Drafter, LoadSettings, RequiredTensors, build_compatibility, final_tap_width
 from dspark.drafters.mtp import companion, network, stored
 from dspark.drafters.mtp.drafter import MtpDrafter
 from dspark.drafters.mtp.round_cost import estimate_logit_cost
@@ -26,9 +24,8 @@ from dspark.models.files.gguf_source import GgufFile
 from dspark.models.files.tensor_names import OUTSIDE_LAYERS
 from dspark.models.files.weight_files import is_gguf
 from dspark.models.segments import FINAL_NORM
-from dspark.targets.identity import token_map_hash
 from dspark.targets.outline import TargetOutline, open_outline
-from dspark_proto import Compatibility, Dtype
+from dspark_proto import Compatibility
 
 METHOD = "mtp"
 PREFIX = f"{METHOD}:"
@@ -90,16 +87,7 @@ class MtpSpec:
         digest = self.digest
         if target.digest_whole_files:
             digest = _find_head(self.pinned_location.as_posix(), partial_download=False).identity(whole_files=True)
-        return Compatibility(
-            vocab_size=self.vocab_size,
-            token_map_hash=token_map_hash(np.arange(self.vocab_size)),
-            draft_identity=digest,
-            target_identity=target.identity(),
-            tokenizer_hash=tokenizer_hash,
-            tap_layers=self.target_layer_ids,
-            tap_dtype=Dtype.BF16,
-            tap_width=self.tap_width,
-        )
+        return build_compatibility(self, target, tokenizer_hash, digest)
 
 
 def head_location(target_name: str, revision: str | None = None) -> str:

@@ -19,12 +19,10 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import NoReturn
 
-import numpy as np
-
 from dspark.drafters import ignored
 from dspark.drafters.blocks.gguf_drafter import GgufDrafter
 from dspark.drafters.draft_window import MIN_DRAFT_WINDOW, limit_to_window
-from dspark.drafters.kind import Drafter, LoadSettings, RequiredTensors, wire_tap_layers
+from dspark.drafters.kind import Drafter, LoadSettings, RequiredTensors, build_compatibility
 from dspark.drafters.mtp import companion
 from dspark.drafters.mtp import kind as mtp
 from dspark.drafters.on_llama_cpp import finding, graph, known_keys, loading, on_packed, standalone, weight_check
@@ -42,9 +40,8 @@ from dspark.models.files.gguf_target import GgufSource
 from dspark.models.files.tensor_names import OUTSIDE_LAYERS
 from dspark.models.files.weight_digests import file_digest
 from dspark.process.memory import host_memory
-from dspark.targets.identity import token_map_hash
 from dspark.targets.outline import TargetOutline, tensor_filter
-from dspark_proto import Compatibility, Dtype
+from dspark_proto import Compatibility
 
 logger = logging.getLogger(__name__)
 
@@ -222,18 +219,8 @@ class GraphSpec:
         digest_whole_files = target.digest_whole_files
         is_partial = digest_whole_files and self.found.model is not None
         drafter_file = finding.find(self.location.as_posix(), partial_download=False) if is_partial else self.found
-        return Compatibility(
-            vocab_size=self.vocab_size,
-            token_map_hash=token_map_hash(np.arange(self.vocab_size)),
-            draft_identity=kept_files.read(
-                drafter_file.path, lambda path: file_digest(gguf_paths(path), digest_whole_files)
-            ),
-            target_identity=target.identity(),
-            tokenizer_hash=tokenizer_hash,
-            tap_layers=wire_tap_layers(self.target_layer_ids),
-            tap_dtype=Dtype.BF16,
-            tap_width=self.tap_width // len(self.target_layer_ids),
-        )
+        digest = kept_files.read(drafter_file.path, lambda path: file_digest(gguf_paths(path), digest_whole_files))
+        return build_compatibility(self, target, tokenizer_hash, digest)
 
 
 def claims(where: str) -> bool:
