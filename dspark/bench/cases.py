@@ -20,7 +20,8 @@ Details:
 
 import re
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from copy import replace
+from dataclasses import dataclass, field
 from functools import cache
 
 from dspark.bench import agent_turn

@@ -20,7 +20,7 @@ A *listing* lists the drivers or an engine's GPUs, and precedes that engine's ch
 import re
 import time
 from collections import Counter
-from dataclasses import replace
+from copy import replace
 from pathlib import Path
 
 from dspark import __version__

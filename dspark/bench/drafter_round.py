@@ -8,7 +8,7 @@ import math
 import shutil
 import time
 from collections.abc import Mapping
-from dataclasses import replace
+from copy import replace
 from pathlib import Path
 from statistics import median
 from tempfile import TemporaryDirectory

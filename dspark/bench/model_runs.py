@@ -6,7 +6,8 @@ new process, because they fix its instruction set and its threads.
 
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from copy import replace
+from dataclasses import dataclass
 from functools import partial
 from itertools import islice
 from statistics import median

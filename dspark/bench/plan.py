@@ -11,7 +11,7 @@ speed is divided by the measured speed. Acceptance is an input of the model, so 
 import queue
 import time
 from collections.abc import Callable
-from dataclasses import replace
+from copy import replace
 from functools import partial
 from statistics import median
 from typing import Any, NamedTuple

@@ -9,7 +9,8 @@ terminal. `worker` and `verifier` wrap dspark's own drafter and verifier as test
 
 import json
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, replace
+from copy import replace
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 

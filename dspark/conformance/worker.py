@@ -6,7 +6,8 @@ Its drafters are tiny random models that are generated for the run. A *testee* i
 
 import tempfile
 from collections.abc import Callable
-from dataclasses import dataclass, replace
+from copy import replace
+from dataclasses import dataclass
 from functools import lru_cache, partial
 from pathlib import Path
 from typing import Any

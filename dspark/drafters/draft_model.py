@@ -13,11 +13,12 @@ import logging
 import re
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass, replace
+from copy import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, cast
 
 import numpy as np
+from msgspec import Struct
 from numpy.typing import NDArray
 
 from dspark.drafters.blocks.drafter_layouts import LAYOUTS
@@ -83,8 +84,7 @@ _FILLER_PIECE = re.compile(rb"(\[PAD\d+\]|<unused\d+>)?")
 """The bytes of an id that only pads a vocabulary, as converters spell it. Control tokens, with no bytes, match too."""
 
 
-@dataclass(frozen=True, slots=True)
-class ModelSpec:
+class ModelSpec(Struct, frozen=True):
     """The `DrafterSpec` of a draft model. `shared_vocab_size` counts the leading token ids that both models have."""
 
     location: Path

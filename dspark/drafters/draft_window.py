@@ -10,7 +10,7 @@ the same drafts after a prefix cache hit, after a miss, and after a failover to 
 `dspark_spark.drafting.kept_contexts` draws the intervals into which the window divides a request's positions.
 """
 
-from dataclasses import replace
+from copy import replace
 from typing import Any, NamedTuple, cast
 
 from dspark.drafters.kind import DrafterSpec, drafts_in_passes

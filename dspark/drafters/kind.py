@@ -14,11 +14,12 @@ acceptance mode `ratio` is standard rejection sampling, and the only mode that s
 """
 
 from collections.abc import Callable, Hashable, Iterator, Sequence
-from dataclasses import dataclass, field, replace
+from copy import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, cast, runtime_checkable
 
 import numpy as np
+from msgspec import Struct, field
 from numpy.typing import NDArray
 
 from dspark.models.config import DecoderConfig, TargetSizes
@@ -170,8 +171,7 @@ def final_tap_width(target: DecoderConfig | TargetSizes) -> int | None:
     return None
 
 
-@dataclass(frozen=True, slots=True)
-class DraftPolicy:
+class DraftPolicy(Struct, frozen=True):
     """How one request drafts, fixed when its slot is opened.
 
     A `temperature` of 0 is greedy, and gives draft distributions with one entry. `support` is the maximum number of
@@ -205,8 +205,7 @@ class DraftPolicy:
         return MATCH_SUPPORT if self.ids_only else self.support
 
 
-@dataclass(slots=True)
-class DraftChain:
+class DraftChain(Struct):
     """The drafts of one request in the current round."""
 
     slot: int
@@ -386,8 +385,7 @@ class ColocatedTarget(NamedTuple):
     locate_slot: Callable[[int], tuple[int, int] | None]
 
 
-@dataclass(frozen=True, slots=True)
-class LoadSettings:
+class LoadSettings(Struct, frozen=True):
     """The settings with which a worker loads its drafter."""
 
     device: str

@@ -5,9 +5,10 @@ The verifier knows it from a JSON "facts file", with its identity and the target
 in the handshake (HELLO) to be another model.
 """
 
-from dataclasses import dataclass
 from pathlib import Path
 from typing import NoReturn
+
+from msgspec import Struct
 
 from dspark.drafters.kind import LoadSettings, final_tap_width
 from dspark.models.config import DecoderConfig, ModelConfigError, TargetSizes
@@ -23,8 +24,7 @@ from dspark_proto.prefix import MAJOR
 METHOD = None
 
 
-@dataclass(frozen=True, slots=True)
-class ThirdPartySpec:
+class ThirdPartySpec(Struct, frozen=True):
     """The `DrafterSpec` of a third-party drafter.
 
     The drafter states its limits only in its reply to HELLO, and a request for a larger top-k than it offers gets no

@@ -1,17 +1,17 @@
 """Reads the catalog: dspark's built-in list of good models, from which `dspark ls --suggest` chooses."""
 
 import tomllib
-from dataclasses import dataclass, field
 from functools import cache
 from pathlib import Path
 from typing import Any, Literal
+
+from msgspec import Struct
 
 TESTED_ALTERNATIVE = "The tested choice is `dspark run HuggingFaceTB/SmolLM2-1.7B-Instruct` (3.4 GB)."
 """The sentence that follows the recommendation of a model whose published files dspark has never run."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class PublishedDrafter:
+class PublishedDrafter(Struct, frozen=True, kw_only=True):
     """A drafter that was trained for a model of the catalog, and is published in another repository."""
 
     name: str
@@ -20,8 +20,7 @@ class PublishedDrafter:
     download_bytes: int
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class CatalogModel:
+class CatalogModel(Struct, frozen=True, kw_only=True):
     """One entry of `catalog.toml`."""
 
     name: str
@@ -42,7 +41,7 @@ class CatalogModel:
     """Whether a downloaded model with the same short name (FAMILY:SIZE) takes precedence over this one."""
     recommended_on: Literal["any", "GPU"] | None = None
     """The hardware on which the model may be the recommendation. With "GPU", all of it must fit into VRAM."""
-    sampling: dict[str, float] = field(default_factory=dict)
+    sampling: dict[str, float] = {}
     """The request fields that the model's maker recommends for general tasks. Only dspark's own chats take them."""
     sampling_without_reasoning: dict[str, float] | None = None
     """The request fields that the maker recommends when reasoning is switched off, if they differ from `sampling`."""

@@ -18,8 +18,9 @@ Invariants:
 import os
 import re
 from contextlib import suppress
-from dataclasses import dataclass
 from pathlib import Path
+
+from msgspec import Struct
 
 from dspark.hub import addresses, choices, hub_cache, lm_studio, local_paths, ollama, short_names, stores, versions
 from dspark.hub.stores import ModelStore as ModelStore
@@ -35,8 +36,7 @@ class AmbiguousNameError(ModelConfigError):
     """A short name fits several models."""
 
 
-@dataclass(frozen=True, slots=True)
-class ResolvedName:
+class ResolvedName(Struct, frozen=True):
     """The model that a name stands for, which need not be on this machine.
 
     `name` is the form to save. It means the same model in every working directory, and after further downloads.

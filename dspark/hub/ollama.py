@@ -10,10 +10,11 @@ import re
 import shlex
 from collections.abc import Iterable, Iterator
 from contextlib import closing, suppress
-from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 from urllib.parse import unquote
+
+from msgspec import Struct
 
 from dspark.hub import family_names
 from dspark.models.config import ModelConfigError, fields_of, read_json
@@ -55,12 +56,11 @@ class _Manifest(NamedTuple):
     path: Path
 
 
-@dataclass(frozen=True, slots=True)
-class Modelfile:
+class Modelfile(Struct, frozen=True):
     """The SYSTEM and PARAMETER lines of an Ollama model. Models with the same weights may differ in them."""
 
     system_prompt: str = ""
-    parameters: dict[str, Any] = field(default_factory=dict)
+    parameters: dict[str, Any] = {}
 
 
 def find_listed_name(name: str) -> str | None:

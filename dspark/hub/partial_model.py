@@ -10,8 +10,9 @@ import logging
 import os
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
 from pathlib import Path
+
+from msgspec import Struct
 
 from dspark.hub import choices, gguf_names, hub, hub_api, hub_cache, versions
 from dspark.hub.header_only_model import header_only_model
@@ -29,8 +30,7 @@ GAP_BYTES = 1 << 16
 """The largest gap between two tensors that are fetched in one request."""
 
 
-@dataclass(frozen=True, slots=True)
-class PartialModel:
+class PartialModel(Struct, frozen=True):
     """A sparse copy of a model in `folder`, which is named after the commit, as in the hub's cache."""
 
     repository: str

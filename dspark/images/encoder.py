@@ -29,6 +29,7 @@ from functools import cached_property
 from pathlib import Path
 
 import numpy as np
+from msgspec import Struct
 
 from dspark.errors import WeightsChangedError
 from dspark.images.interface import Embeddings, EncoderError, ImageError, ImageFile, ImageTile
@@ -60,8 +61,7 @@ TIMEOUT_S_PER_TOKEN = 0.5
 Pieces = tuple[int | ImageTile, ...]
 
 
-@dataclass(frozen=True, slots=True)
-class _Layout:
+class _Layout(Struct, frozen=True):
     """What is cached about a file. `tone_mapping` is empty for the default tone mapping."""
 
     pieces: Pieces

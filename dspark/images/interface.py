@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from typing import Protocol
 
 import numpy as np
+from msgspec import Struct
 from numpy.typing import NDArray
 
 type Embeddings = NDArray[np.float32]
@@ -27,8 +28,7 @@ class EncoderError(RuntimeError):
     """The encoder has failed or crashed. Only the request that it was working for fails."""
 
 
-@dataclass(frozen=True, slots=True)
-class ImageTile:
+class ImageTile(Struct, frozen=True):
     """A run of consecutive image tokens, which cover a grid row by row.
 
     The grid matters only to a target with M-RoPE. For other targets it may be a single row.
@@ -75,8 +75,7 @@ class ImageEncoder(Protocol):
         ...
 
 
-@dataclass(frozen=True, slots=True)
-class NoImageEncoder:
+class NoImageEncoder(Struct, frozen=True):
     """The `ImageEncoder` of a server that takes no images.
 
     `reason` is a clause that follows "because". It names cause and remedy, and clients may see it.

@@ -10,9 +10,10 @@ files.
 
 import re
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass
 from pathlib import Path, PurePosixPath
 from typing import NamedTuple
+
+from msgspec import Struct
 
 from dspark.hub import choices, gguf_names, hub, hub_api, hub_cache, ollama
 from dspark.hub.hub_api import CommitListing
@@ -30,8 +31,7 @@ _VARIANT_SUFFIX = re.compile(r"(?i)(^|[-._])((UD|i1|imat|imatrix|MTP)[-._])*(P?[
 """The end of a file's name, from its quantisation on, by which the files of one model differ."""
 
 
-@dataclass(frozen=True, slots=True)
-class Mmproj:
+class Mmproj(Struct, frozen=True):
     """An mmproj file. With `listed`, it is still on the hub, and `path` is where `download` will put it."""
 
     path: Path

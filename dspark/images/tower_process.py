@@ -8,7 +8,7 @@ tokens around them. Encoding runs in a second thread, so another request's image
 import faulthandler
 import json
 import sys
-from dataclasses import replace
+from copy import replace
 from pathlib import Path
 
 from dspark.images.interface import EncoderError, ImageError

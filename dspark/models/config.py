@@ -14,6 +14,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Literal
 
+from msgspec import Struct
+
 from dspark.errors import UserError
 from dspark_proto.transports.text_file import TextFileError, decode
 
@@ -290,8 +292,7 @@ class IndexerConfig:
         return self.budget_tokens // self.block_tokens
 
 
-@dataclass(frozen=True, slots=True)
-class LayerSizes:
+class LayerSizes(Struct, frozen=True):
     """The sizes that may differ from layer to layer. A layer of a `DeltaNet` has 0 `kv_heads`."""
 
     kv_heads: int

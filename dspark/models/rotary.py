@@ -6,7 +6,7 @@ with `portable_math`, whose results are the same on all machines.
 
 import math
 from collections.abc import Callable, Mapping
-from dataclasses import replace
+from copy import replace
 from typing import Any
 
 import numpy as np

@@ -9,8 +9,9 @@ import ctypes
 import os
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
-from dataclasses import dataclass
 from pathlib import Path
+
+from msgspec import Struct
 
 from dspark.native.loader import FOLDER, LibraryError, NativeLibrarySpec
 
@@ -48,8 +49,7 @@ _ARGUMENTS = {
 ROWS = NativeLibrarySpec("rows", INTERFACE, {name: (types, _SIZE) for name, types in _ARGUMENTS.items()}, ctypes.PyDLL)
 
 
-@dataclass(frozen=True, slots=True)
-class LibraryChoice:
+class LibraryChoice(Struct, frozen=True):
     """The library in use, or None for numpy; ``reason`` says where it is, or why there is none."""
 
     library: ctypes.CDLL | None

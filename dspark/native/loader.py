@@ -9,9 +9,10 @@ here.
 import ctypes
 import os
 from collections.abc import Mapping
-from dataclasses import dataclass
 from importlib.machinery import EXTENSION_SUFFIXES
 from pathlib import Path
+
+from msgspec import Struct
 
 VARIABLE = "DSPARK_NATIVE"
 FOLDER = Path(__file__).resolve().parent
@@ -24,8 +25,7 @@ class LibraryError(Exception):
     """No shared object can be used; the message says why."""
 
 
-@dataclass(frozen=True, slots=True)
-class NativeLibrarySpec:
+class NativeLibrarySpec(Struct, frozen=True):
     """Describes the shared library `_{name}`, whose function `dspark_{name}_interface()` must return `interface`.
 
     `opener` is `ctypes.CDLL`, which releases the GIL during a call, or `ctypes.PyDLL`, which keeps it.

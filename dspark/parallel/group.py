@@ -14,11 +14,11 @@ only after every rank has done its part.
 import math
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Any, NoReturn, cast
 
 import numpy as np
+from msgspec import Struct
 from msgspec.msgpack import Decoder
 from numpy.typing import NDArray
 
@@ -42,8 +42,7 @@ _IDLE_S = 1.0
 """The time for which another rank waits for a plan before it checks whether to leave."""
 
 
-@dataclass(slots=True)
-class CollectiveTraffic:
+class CollectiveTraffic(Struct):
     """The running totals of the collectives between two ranks over TCP."""
 
     exchanges: int = 0

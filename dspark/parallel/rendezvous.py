@@ -47,8 +47,7 @@ class RankInfo:
     """Whether the secret also encrypts the connections."""
 
 
-@dataclass(frozen=True, slots=True)
-class Membership:
+class Membership(msgspec.Struct, frozen=True):
     """The result of the rendezvous: each rank's host name, and the connections for work and for heartbeats.
 
     Rank 0 has connections to all other ranks, in rank order. Each other rank has one of each kind, to rank 0.

@@ -8,7 +8,7 @@ depend neither on NumPy's generators nor on any library's float functions. Nothi
 
 import hashlib
 import math
-from dataclasses import replace
+from copy import replace
 from typing import Any
 
 import numpy as np

@@ -1,6 +1,6 @@
 """Defines tiny random models for `dspark doctor`, which together use every operation of the MoE and hybrid families."""
 
-from dataclasses import replace
+from copy import replace
 
 import torch
 from torch import Tensor

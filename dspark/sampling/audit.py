@@ -15,9 +15,9 @@ Source: proto/SPEC.md, "Random numbers and replay". The draw is ``dyadic.draw``.
 """
 
 from collections.abc import Sequence
-from dataclasses import dataclass
 
 import numpy as np
+from msgspec import Struct
 
 from dspark.native import kernels
 from dspark.sampling.dyadic import MASS, Float32s, Int32s, PaddedRows, ProposalRow, draw
@@ -28,8 +28,7 @@ _GOLDEN_STEP = 0x9E3779B97F4A7C15
 _PHASE_MODULUS = 1 << 64
 
 
-@dataclass(frozen=True, slots=True)
-class DrawAudit:
+class DrawAudit(Struct, frozen=True):
     """The result of one repeated draw: at the absolute ``position``, ``token`` was sent and ``expected`` drawn."""
 
     position: int
@@ -44,8 +43,7 @@ class DrawAudit:
         return f"position {self.position}: token {self.token} was sent, its row and key give {self.expected}"
 
 
-@dataclass(frozen=True, slots=True)
-class AuditReport:
+class AuditReport(Struct, frozen=True):
     """The number of rows that ``passed``, and the first ``failure``. Rows after a failure are not audited."""
 
     passed: int

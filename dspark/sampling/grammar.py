@@ -8,8 +8,9 @@ Invariants:
 - ``allowed`` depends on the tokens so far and on nothing else.
 """
 
-from dataclasses import dataclass
 from typing import Literal, Protocol
+
+from msgspec import Struct
 
 from dspark.sampling.dyadic import Mask
 from dspark.sampling.schemas.gaps import SchemaGaps
@@ -20,8 +21,7 @@ class GrammarError(ValueError):
     """A grammar cannot be compiled or followed, or a token was added that it does not allow at this place."""
 
 
-@dataclass(frozen=True, slots=True)
-class GrammarSpec:
+class GrammarSpec(Struct, frozen=True):
     """A grammar as a request gives it.
 
     Fields:
@@ -69,8 +69,7 @@ class CompiledGrammar(GrammarState, Protocol):
         """The keywords of the JSON schemas that the grammar does not enforce."""
 
 
-@dataclass(frozen=True, slots=True, eq=False)
-class SubstitutedToken:
+class SubstitutedToken(Struct, frozen=True, eq=False):
     """The state after a sampled token that the engine replaces with `token`.
 
     Any later drafts of the round are verified against `state`, and then dropped.

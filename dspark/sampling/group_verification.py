@@ -34,10 +34,10 @@ fetched, as it is when more than 2,048 tokens of one rank survive, or when the r
 
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
 from typing import Any, Protocol
 
 import numpy as np
+from msgspec import Struct
 from numpy.typing import NDArray
 
 from dspark.native import portable_math
@@ -85,8 +85,7 @@ class ShardedLogits(Protocol):
         """Return all logits of a row, without edits."""
 
 
-@dataclass(frozen=True, slots=True)
-class ShardedRound:
+class ShardedRound(Struct, frozen=True):
     """One request's round. Each of its rows must have a finite maximum."""
 
     first_row: int
@@ -100,8 +99,7 @@ class ShardedRound:
     """The acceptance rule, with its drafts and random numbers. It may be called twice."""
 
 
-@dataclass(frozen=True, slots=True)
-class _Position:
+class _Position(Struct, frozen=True):
     """One row of a round."""
 
     row: int

@@ -22,6 +22,7 @@ from typing import Protocol
 
 import numpy as np
 from llguidance import GrammarFormat, LLMatcher, LLTokenizer, TokenizerWrapper
+from msgspec import Struct
 
 from dspark.sampling.dyadic import Mask
 from dspark.sampling.grammar import CompiledGrammar, GrammarError, GrammarSpec, GrammarState
@@ -247,8 +248,7 @@ class _InitialState:
         return _State(_Cursor(self), _NO_TOKENS, self.allowed()).after(token)
 
 
-@dataclass(frozen=True, slots=True, eq=False)
-class _Path:
+class _Path(Struct, frozen=True, eq=False):
     """The tokens of a state, as a list that is linked backwards."""
 
     before: _Path | None

@@ -21,7 +21,8 @@ section 4.1, for the repetition penalty, in the form that divides positive logit
 import math
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field, replace
+from copy import replace
+from dataclasses import dataclass, field
 from typing import Protocol
 
 import numpy as np

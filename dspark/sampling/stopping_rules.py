@@ -20,11 +20,12 @@ Sources: DSpark paper 2607.05147, section 5 (survival, throughput, algorithm 1) 
 import heapq
 from bisect import bisect_left
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass
 from fractions import Fraction
 from itertools import accumulate
 from operator import mul
 from typing import NamedTuple, Protocol
+
+from msgspec import Struct
 
 Number = float | Fraction
 """Serving uses floats. The tests that prove losslessness pass exact fractions through the same code."""
@@ -122,8 +123,7 @@ def _non_decreasing(values: Sequence[Number]) -> list[Number]:
     return [total / size for total, size in pools for _ in range(size)]
 
 
-@dataclass(frozen=True, slots=True)
-class FixedBudget:
+class FixedBudget(Struct, frozen=True):
     """Admits the ``budget`` drafts with the highest survival in the batch. The budget is fixed before the draws."""
 
     budget: int
@@ -132,8 +132,7 @@ class FixedBudget:
         return visible.admitted < self.budget
 
 
-@dataclass(frozen=True, slots=True)
-class EarlyStop:
+class EarlyStop(Struct, frozen=True):
     """Admits drafts while the expected tokens per second improve (algorithm 1 of the DSpark paper).
 
     It stops at the first draft that brings no improvement, since later drafts have a lower survival at the same cost.

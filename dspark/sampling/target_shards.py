@@ -16,7 +16,6 @@ Invariants:
 import math
 import zlib
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
 from itertools import accumulate
 from typing import Annotated, Any, NamedTuple
 
@@ -41,8 +40,7 @@ class ShardError(ValueError):
     """Another rank has sent a query or an answer that cannot be right."""
 
 
-@dataclass(frozen=True, slots=True)
-class VocabularyShards:
+class VocabularyShards(Struct, frozen=True):
     """Which ids each rank holds: rank r has [bounds[r], bounds[r + 1]), which may be empty.
 
     Raises:

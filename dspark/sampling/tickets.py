@@ -18,9 +18,9 @@ Sources: Leviathan et al. 2211.17192 and Chen et al. 2302.01318 for the rule.
 """
 
 import math
-from dataclasses import dataclass
 
 import numpy as np
+from msgspec import Struct
 
 from dspark.native import kernels
 from dspark.sampling.dyadic import MASS, Float64s, Int64s, ProposalRow, softmax64
@@ -40,8 +40,7 @@ class ResidualIdentityError(RuntimeError):
     """The mass of p above q differs from the mass of q above p, so one of their totals is wrong. This is fatal."""
 
 
-@dataclass(frozen=True, slots=True)
-class TicketGrid:
+class TicketGrid(Struct, frozen=True):
     """The resolution of the arithmetic: q's counts sum to `mass`, p's tickets to `total`, and a coin is below `coin`.
 
     Serving uses only ``STANDARD``. Tests use small grids, to enumerate all outcomes of this code.

@@ -22,9 +22,10 @@ rows (accept x with p(x), else p without x), written as "sample p, compare".
 """
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
 from enum import StrEnum
 from typing import Protocol
+
+from msgspec import Struct
 
 from dspark.sampling.dyadic import Int64s, ProposalRow, RowError, RowFault
 from dspark.sampling.philox import Domain, Keys
@@ -55,8 +56,7 @@ class LastTokenKind(StrEnum):
     BONUS = "bonus"
 
 
-@dataclass(frozen=True, slots=True)
-class RoundVerdict:
+class RoundVerdict(Struct, frozen=True):
     """Outcome of a round: commit ``tokens[:accepted]``, then ``token``."""
 
     accepted: int

@@ -5,7 +5,7 @@ Only the weights are counted, and they are compared with all installed memory, n
 """
 
 from contextlib import suppress
-from dataclasses import replace
+from copy import replace
 
 from dspark.models.config import ModelConfigError
 from dspark.models.engines import register

@@ -20,7 +20,10 @@ A round's time is the sum of four parts:
 
 import math
 from collections.abc import Callable
-from dataclasses import dataclass, replace
+from copy import replace
+from dataclasses import dataclass
+
+from msgspec import Struct
 
 VERIFIER_SLOTS = 8
 """The default of a verifier's `--slots`, which is its maximum number of running requests."""
@@ -100,8 +103,7 @@ class CapacityInputs:
         return self.step_ms + self.row_ms * (batch_tokens - 1)
 
 
-@dataclass(frozen=True, slots=True)
-class RoundTimes:
+class RoundTimes(Struct, frozen=True):
     """The parts of one group's round. `worker_load` is the share of its time that a worker spends drafting."""
 
     verify_ms: float

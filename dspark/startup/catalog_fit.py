@@ -5,7 +5,9 @@ Nothing is downloaded. So a model's `Footprint` (the bytes that it needs) is an 
 """
 
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass, replace
+from copy import replace
+
+from msgspec import Struct
 
 from dspark.hub import catalog
 from dspark.hub.catalog import CatalogModel
@@ -23,8 +25,7 @@ _LONGEST_CONTEXT_REQUEST = MemoryRequest(allows_host_experts=True)
 _SHORTEST_CONTEXT_REQUEST = MemoryRequest(slots=1, max_context=MIN_CONTEXT_TOKENS)
 
 
-@dataclass(frozen=True, slots=True)
-class Suggestion:
+class Suggestion(Struct, frozen=True):
     """A model that fits, its context length, and where it would run: on "CPU", "GPU" or "GPU+CPU"."""
 
     model: CatalogModel

@@ -19,9 +19,10 @@ An *outline* is a target's config and tensors, without an engine to compute it. 
 """
 
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
+
+from msgspec import Struct
 
 from dspark.drafters import draft_model
 from dspark.drafters.deepseek_v4 import kind as deepseek_v4
@@ -63,8 +64,7 @@ class DraftModelUnavailableError(NoDrafterError):
     """A small draft model cannot be downloaded, or is incompatible with the target."""
 
 
-@dataclass(frozen=True, slots=True)
-class CompanionTerms:
+class CompanionTerms(Struct, frozen=True):
     """The conditions that a companion file must meet, besides matching its target."""
 
     worker_options: ModelEngineOptions | None = None
@@ -80,8 +80,7 @@ class CompanionTerms:
 ANY_COMPANION = CompanionTerms()
 
 
-@dataclass(frozen=True, slots=True)
-class _Reporter:
+class _Reporter(Struct, frozen=True):
     """Prints the start-up lines of a choice. `option` is how the user of the calling command names another drafter."""
 
     say: Callable[[str], None]

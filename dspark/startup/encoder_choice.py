@@ -6,8 +6,10 @@ used, the server serves only text, and `NoImageEncoder` holds the reason for cli
 """
 
 from collections.abc import Callable
-from dataclasses import dataclass, replace
+from copy import replace
 from pathlib import Path
+
+from msgspec import Struct
 
 from dspark.images import mmproj
 from dspark.images.encoder import MtmdEncoder
@@ -33,8 +35,7 @@ HOST_BYTES = GIB // 4
 """An estimate of the RAM of the image decoder's and encoder's processes, and of the cached image embeddings."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ImageRequest:
+class ImageRequest(Struct, frozen=True, kw_only=True):
     """What the user has asked for, under the names of the options."""
 
     mmproj: Path | None = None
@@ -48,8 +49,7 @@ class ImageRequest:
         return TokenLimits(self.image_min_tokens, self.image_max_tokens)
 
 
-@dataclass(frozen=True, slots=True)
-class ChosenEncoder:
+class ChosenEncoder(Struct, frozen=True):
     """An image encoder before it is downloaded or loaded."""
 
     file: Mmproj

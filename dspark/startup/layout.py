@@ -10,9 +10,11 @@ a cached prefix can resume. A *side request* is a short request between two turn
 
 import math
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from copy import replace
 from enum import Enum, auto
 from typing import NamedTuple
+
+from msgspec import Struct
 
 from dspark.models.engines.footprint import Footprint
 from dspark.startup.memory_use import (
@@ -42,8 +44,7 @@ SAVED_KV_OVERHEAD = 1.05
 """The size of a prefix in the RAM tier, with its headers, relative to its size in the KV cache."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class DrafterCost:
+class DrafterCost(Struct, frozen=True, kw_only=True):
     """The memory that drafting takes on the target's machine, and whether the planner may drop the drafter."""
 
     workers: Sequence[Footprint] = ()
@@ -82,8 +83,7 @@ class KvBudget(NamedTuple):
     hard_bytes: float
 
 
-@dataclass(frozen=True, slots=True)
-class MemoryLayout:
+class MemoryLayout(Struct, frozen=True):
     """One configuration of the target, its local drafters and their caches. It answers whether it fits a machine."""
 
     target: Footprint

@@ -8,9 +8,10 @@ more, and may refuse a model that passes here.
 
 import os
 from contextlib import suppress
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
+
+from msgspec import Struct
 
 from dspark.drafters.blocks import drafter_layouts
 from dspark.drafters.on_llama_cpp import graph
@@ -27,8 +28,7 @@ DEFAULT_EMBEDDING_CONTEXT_TOKENS = 8192
 """The longest input of an embedding model without --max-context. An encoder's memory grows with its square."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ModelSummary:
+class ModelSummary(Struct, frozen=True, kw_only=True):
     """What is known of a model without loading it."""
 
     refusal: str | None = None

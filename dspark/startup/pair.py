@@ -9,8 +9,10 @@ a drafter's GGUF that is published beside the target's GGUF, and a `GraphSpec` d
 import hashlib
 import json
 from collections.abc import Callable
-from dataclasses import dataclass, field, replace
+from copy import replace
 from pathlib import Path
+
+from msgspec import Struct, field
 
 from dspark.drafters.kind import DrafterSpec
 from dspark.drafters.mtp.kind import MtpSpec
@@ -51,8 +53,7 @@ _COMPANION_METHODS = {
 }
 
 
-@dataclass(frozen=True, slots=True)
-class ModelPair:
+class ModelPair(Struct, frozen=True):
     """A target and its drafter, before any weights are loaded."""
 
     target: DescribedTarget

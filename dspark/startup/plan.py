@@ -25,10 +25,12 @@ Whether other machines hold some of the target's layers is decided earlier, in `
 import math
 from bisect import bisect_left
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass, replace
+from copy import replace
 from enum import Enum, auto
 from itertools import product
 from typing import NamedTuple
+
+from msgspec import Struct
 
 from dspark.errors import UserError
 from dspark.models.config import ModelConfigError
@@ -103,8 +105,7 @@ class ContextLimit(Enum):
     MEMORY = "limited by free memory (see --max-context)"
 
 
-@dataclass(frozen=True, slots=True)
-class ContextChoice:
+class ContextChoice(Struct, frozen=True):
     tokens: int
     model_max_tokens: int
     limited_by: ContextLimit = ContextLimit.MAX_CONTEXT
@@ -133,8 +134,7 @@ class GpuLayers(NamedTuple):
         return layers
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class MemoryPlan:
+class MemoryPlan(Struct, frozen=True, kw_only=True):
     """The planner's result, in which every size is resolved."""
 
     shape: CacheShape

@@ -1,8 +1,9 @@
 """Describes what a user asks of the memory planner: each size is either given, or left to dspark."""
 
-from dataclasses import dataclass
 from enum import Enum
 from typing import Final
+
+from msgspec import Struct
 
 
 class Auto(Enum):
@@ -20,8 +21,7 @@ def given_or[Value, Default](requested: Value | Auto, default: Default) -> Value
     return default if isinstance(requested, Auto) else requested
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class MemoryRequest:
+class MemoryRequest(Struct, frozen=True, kw_only=True):
     """The sizes that the user has requested, under the names of their options."""
 
     slots: int | Auto = AUTO

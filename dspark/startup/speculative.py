@@ -13,10 +13,10 @@ Invariant: with `num_speculative_tokens` 0 the target runs alone, and no drafter
 """
 
 import hashlib
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal, Self
 
+from msgspec import Struct
 from pydantic import BaseModel, ConfigDict, Field, ValidationError, field_validator, model_validator
 
 from dspark.drafters.blocks import dspark_checkpoint
@@ -145,8 +145,7 @@ class SpeculativeConfig(BaseModel):
         return self.num_speculative_tokens != 0
 
 
-@dataclass(frozen=True, slots=True)
-class ResolvedDrafter:
+class ResolvedDrafter(Struct, frozen=True):
     """A drafter that has been checked against the target, with the settings that the verifier uses it with."""
 
     config: DrafterSpec
@@ -194,8 +193,7 @@ class ResolvedDrafter:
         return WIDE_SUPPORT if temperature >= WIDE_TEMPERATURE else DEFAULT_SUPPORT
 
 
-@dataclass(frozen=True, slots=True)
-class PromptLookupSettings:
+class PromptLookupSettings(Struct, frozen=True):
     """The settings of prompt lookup, which drafts what followed an earlier match of the latest tokens."""
 
     depth: int = DEPTH_MAX

@@ -5,7 +5,7 @@ that a model needs, and its `Offload` lists all devices as `gpus`. Like the memo
 """
 
 from collections.abc import Sequence
-from dataclasses import replace
+from copy import replace
 
 from dspark.models.engines.device import RAM, RPC
 from dspark.models.engines.footprint import Footprint, Offload

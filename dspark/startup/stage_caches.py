@@ -10,8 +10,9 @@ shorter than the length that the memory planner (`plan`) announced at start-up.
 
 import math
 from collections.abc import Sequence
-from dataclasses import dataclass
 from typing import NamedTuple
+
+from msgspec import Struct
 
 from dspark.models.engines.layer_ranges import ModelCosts
 from dspark.models.saved import TRANSFER_BLOCK
@@ -27,8 +28,7 @@ _BORROWED_MARGIN_SHARE = 0.75
 """The part of a machine's safety margin that the KV pool may use to hold one whole context. Buffers need the rest."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class CacheSizes:
+class CacheSizes(Struct, frozen=True, kw_only=True):
     """The range of a server's cache sizes, within which they follow the machines that are present."""
 
     smallest: CacheShape

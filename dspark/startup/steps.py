@@ -17,7 +17,7 @@ next choice of a drafter replaces it. A `Footprint` lists the bytes that a model
 """
 
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import replace
+from copy import replace
 from functools import cache, partial
 
 from dspark.drafters.draft_window import max_cached_taps, max_running_taps

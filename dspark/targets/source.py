@@ -12,7 +12,8 @@ zeros that an incomplete download has left in the weights.
 import os
 from collections.abc import Iterator
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from copy import replace
+from dataclasses import dataclass
 from functools import cached_property, partial, reduce
 from pathlib import Path
 

@@ -10,7 +10,7 @@ so that a release with other defaults continues the same corpus.
 import json
 from collections.abc import Callable, Mapping
 from contextlib import suppress
-from dataclasses import replace
+from copy import replace
 from typing import Any
 
 from dspark.drafters.blocks.drafter_config import DrafterConfig

@@ -12,7 +12,8 @@ GPU's.
 import math
 import timeit
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, replace
+from copy import replace
+from dataclasses import dataclass
 
 import torch
 from torch.nn import functional as F

@@ -11,7 +11,7 @@ to the logits of the tokens outside the draft vocabulary.
 import math
 import os
 from collections.abc import Mapping
-from dataclasses import replace
+from copy import replace
 from pathlib import Path
 
 import torch

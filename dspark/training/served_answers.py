@@ -6,7 +6,7 @@ budget and stop conditions. Only the temperature is the corpus's own, and `top_p
 
 import asyncio
 from collections.abc import Mapping
-from dataclasses import replace
+from copy import replace
 
 import numpy as np
 from torch import Tensor

@@ -5,7 +5,7 @@ The list is a priority sample (Duffield, Lund and Thorup, 2007). A token that is
 1 / c tokens in both distributions, so sums over the list estimate sums over the vocabulary.
 """
 
-from dataclasses import replace
+from copy import replace
 from typing import NamedTuple
 
 import torch

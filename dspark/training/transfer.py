@@ -7,7 +7,7 @@ finds the `fc` that turns the new taps into the old context rows. Training conti
 """
 
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import replace
+from copy import replace
 
 import torch
 from torch import Tensor

@@ -10,7 +10,8 @@ the nonces prevent replay. Proofs are compared in constant time, and the secret 
 
 import hmac
 from collections.abc import Callable
-from dataclasses import dataclass, field, replace
+from copy import replace
+from dataclasses import dataclass, field
 from hashlib import sha256
 from typing import Final
 

@@ -9,7 +9,8 @@ from a field. ``values`` and ``from_values`` convert to and from the array. Spec
 from abc import ABC, abstractmethod
 from annotationlib import get_annotations
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, replace
+from copy import replace
+from dataclasses import dataclass
 from enum import IntEnum
 from typing import Annotated, ClassVar, Self, cast, get_origin
 

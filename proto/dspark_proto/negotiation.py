@@ -8,7 +8,8 @@ version that it asked for, no term above its offer, and no size that differs fro
 *lane* is an acceptance rule.
 """
 
-from dataclasses import dataclass, fields, replace
+from copy import replace
+from dataclasses import dataclass, fields
 from hashlib import sha256
 from typing import Final
 

@@ -6,9 +6,11 @@ is the target with its drafter, and a *group* is the tensor-parallel ranks or pi
 
 import hashlib
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field, replace
+from copy import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple, cast
+
+from msgspec import Struct, field
 
 from dspark.drafters.answers.memory import AnswerMemory
 from dspark.images.interface import ImageEncoder, NoImageEncoder
@@ -53,8 +55,7 @@ class LocalDrafterError(ModelConfigError):
     """The target has loaded, but the drafter that runs in the same process has failed to load."""
 
 
-@dataclass(frozen=True, slots=True)
-class SparkSettings:
+class SparkSettings(Struct, frozen=True):
     """The settings from which `build` assembles a verifier.
 
     Drafts may come from `workers`, the `local_drafter`, or paired machines (those that ran `dspark join`). With none of
@@ -95,8 +96,7 @@ class SparkSettings:
         return bool(self.workers or self.workers_file or self.list_paired_machines)
 
 
-@dataclass(frozen=True, slots=True)
-class TargetLoading:
+class TargetLoading(Struct, frozen=True):
     """A callable that loads a verifier's target, at the start and again whenever its group changes.
 
     `slot_tokens` is the most tokens that one request holds in the KV cache, drafts included. Each load updates `facts`
@@ -108,8 +108,8 @@ class TargetLoading:
     tp_sampler: str
     cache_shape: CacheShape
     cache_sizes: CacheSizes | None = None
-    facts: dict[str, object] = field(default_factory=dict)
-    group_facts: dict[str, object] = field(default_factory=dict)
+    facts: dict[str, object] = {}
+    group_facts: dict[str, object] = {}
 
     def __call__(
         self, group: RankGroup | Pipeline | None, engine: ModelEngine | None = None, layers: Sequence[range] = ()
@@ -155,8 +155,7 @@ class TargetLoading:
         return model
 
 
-@dataclass(frozen=True, slots=True)
-class LoadedVerifier:
+class LoadedVerifier(Struct, frozen=True):
     """A loaded verifier. The caller starts `engine` and `watch`."""
 
     engine: EngineRunner
@@ -169,7 +168,7 @@ class LoadedVerifier:
     """The function that loads the target again, for `EngineRunner.replace_target` and `EngineRunner.fallback`."""
     watch: WorkersWatch | MemberSync | None = None
     """The thread that tracks changes of the workers file, or of the paired machines."""
-    group_facts: dict[str, object] = field(default_factory=dict)  # unlike `facts`, they cannot change an answer
+    group_facts: dict[str, object] = {}  # unlike `facts`, they cannot change an answer
     image_encoder: ImageEncoder = field(default_factory=NoImageEncoder)
 
 

@@ -19,7 +19,7 @@ import shutil
 import tempfile
 import time
 from collections import Counter
-from dataclasses import replace
+from copy import replace
 from pathlib import Path
 from statistics import median, quantiles
 

@@ -8,7 +8,7 @@ LM head keeps its share of a pass. `LLAMA_CPP_LIB_PATH` should name a native rel
 import argparse
 import random
 import statistics
-from dataclasses import replace
+from copy import replace
 from functools import partial
 from pathlib import Path
 

@@ -8,7 +8,7 @@ head's depth and threshold. Prompt lookup is on, and prefill passes count too.
 """
 
 import sys
-from dataclasses import replace
+from copy import replace
 from pathlib import Path
 from statistics import mean
 from tempfile import TemporaryDirectory

@@ -7,7 +7,8 @@ All servers of a scenario write the same text. Their speed is by the true costs,
 
 import random
 import sys
-from dataclasses import dataclass, replace
+from copy import replace
+from dataclasses import dataclass
 from functools import cache
 from statistics import mean, quantiles
 from types import SimpleNamespace

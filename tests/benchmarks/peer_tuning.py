@@ -28,7 +28,8 @@ uses the set's first prompts. dspark itself is not tuned.
 
 import statistics
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, replace
+from copy import replace
+from dataclasses import dataclass
 from pathlib import Path
 
 from dspark.bench.cases import BenchCase, BenchPrompts

@@ -8,7 +8,7 @@ import math
 import statistics
 import time
 from collections.abc import Iterator, Sequence
-from dataclasses import replace
+from copy import replace
 from itertools import count, islice
 from types import SimpleNamespace
 from typing import Any, cast

@@ -1,7 +1,8 @@
 """`dspark bench jobs`: the race of the peers, the budget, resuming, and the table."""
 
 import json
-from dataclasses import dataclass, replace
+from copy import replace
+from dataclasses import dataclass
 from types import SimpleNamespace
 
 import pytest

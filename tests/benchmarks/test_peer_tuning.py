@@ -1,7 +1,7 @@
 """`dspark bench peers --tune`: the candidates, the heats, and the comparison with their winner."""
 
 import json
-from dataclasses import replace
+from copy import replace
 
 import pytest
 

@@ -7,7 +7,7 @@ import re
 import shutil
 import subprocess
 import sys
-from dataclasses import replace
+from copy import replace
 from pathlib import Path
 from unittest.mock import patch
 

@@ -2,7 +2,7 @@
 
 import json
 import subprocess
-from dataclasses import replace
+from copy import replace
 from random import Random
 
 import pytest

@@ -2,7 +2,8 @@
 
 import subprocess
 from contextlib import closing
-from dataclasses import asdict, replace
+from copy import replace
+from dataclasses import asdict
 
 import httpx
 import pytest

@@ -1,6 +1,6 @@
 """The user may raise the limits of a training run that a release began, beyond what that release allowed."""
 
-from dataclasses import replace
+from copy import replace
 from pathlib import Path
 
 import pytest

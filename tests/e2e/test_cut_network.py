@@ -38,7 +38,7 @@ while True:
 """
 VERIFIER_PROGRAM = """
 import sys, time
-from dataclasses import replace
+from copy import replace
 from tests.benchmarks.wire_peers import Layout
 from dspark_proto.transports import dialer, open_client, zmq
 from dspark_spark.drafting.draft_link import DraftLink

@@ -8,7 +8,7 @@ import os
 import random
 import string
 import urllib.request
-from dataclasses import replace
+from copy import replace
 from pathlib import Path
 
 import pytest

@@ -4,7 +4,7 @@ It is given the times of a pass, a batch and the link. Placement, batching and q
 those are what the capacity model has to predict.
 """
 
-from dataclasses import replace
+from copy import replace
 from functools import cached_property, partial
 from typing import Any
 from zlib import crc32

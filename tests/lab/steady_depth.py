@@ -8,7 +8,7 @@ gets the rounds in which it promises more than the drafter. Pauses have a series
 
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
-from dataclasses import replace
+from copy import replace
 from unittest import mock
 
 from dspark.sampling.stopping_rules import StepLoad

@@ -2,7 +2,7 @@
 
 import random
 import threading
-from dataclasses import replace
+from copy import replace
 from types import SimpleNamespace
 
 import numpy as np

@@ -1,6 +1,6 @@
 """The plugin between made-up vLLM batches and a worker that reads the tap behind the final norm."""
 
-from dataclasses import replace
+from copy import replace
 from types import SimpleNamespace
 
 import pytest

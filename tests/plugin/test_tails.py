@@ -4,7 +4,7 @@ import json
 import random
 import subprocess
 import sys
-from dataclasses import replace
+from copy import replace
 from types import SimpleNamespace
 
 import pytest

@@ -3,7 +3,7 @@
 import json
 import os
 import struct
-from dataclasses import replace
+from copy import replace
 from pathlib import Path
 from typing import Any
 

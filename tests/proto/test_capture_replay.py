@@ -1,7 +1,7 @@
 """Replay: the verifier's side of a capture against our own drafter, and against drafters that answer otherwise."""
 
 from collections.abc import Callable
-from dataclasses import replace
+from copy import replace
 from pathlib import Path
 from typing import Any
 

@@ -5,7 +5,7 @@ The whole gallery is run by `dspark conformance selftest`; here are all decoders
 
 import re
 from collections import Counter
-from dataclasses import replace
+from copy import replace
 from pathlib import Path
 from typing import Any
 

@@ -1,6 +1,6 @@
 """Ids of cases are for ever: none vanishes, none changes its meaning, and new ones are written down."""
 
-from dataclasses import replace
+from copy import replace
 from pathlib import Path
 
 import pytest

@@ -1,6 +1,6 @@
 """Each part of the drafter's connection by itself, without a connection around it."""
 
-from dataclasses import replace
+from copy import replace
 
 import pytest
 from wire_pairs import MS, OPEN, compatibility, connect, counted, first_item, parameters, reply_arrays, taps

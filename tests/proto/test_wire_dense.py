@@ -1,6 +1,6 @@
 """Dense rows and confidences: negotiated in HELLO, asked for in OPEN, carried by one or several ROWs."""
 
-from dataclasses import replace
+from copy import replace
 from typing import Any
 
 import pytest

@@ -3,7 +3,7 @@
 import re
 import socket
 from contextlib import ExitStack, closing
-from dataclasses import replace
+from copy import replace
 from pathlib import Path
 
 import pytest

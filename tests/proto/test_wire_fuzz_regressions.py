@@ -1,7 +1,7 @@
 """What the fuzzer has found in the connections, each as its smallest frame."""
 
 import tracemalloc
-from dataclasses import replace
+from copy import replace
 
 import pytest
 from wire_pairs import SESSION, Pair, counted, reply_frames

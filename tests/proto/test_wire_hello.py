@@ -1,6 +1,6 @@
 """HELLO, ACCEPT, REJECT: the compatibility hash, the minimum rule, bounds, and reconnection."""
 
-from dataclasses import replace
+from copy import replace
 from hashlib import sha256
 from typing import Any
 

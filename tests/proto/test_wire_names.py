@@ -3,7 +3,7 @@
 import socket
 import threading
 from contextlib import ExitStack, closing
-from dataclasses import replace
+from copy import replace
 
 import pytest
 from transport_ends import KINDS, ping, send_up, spin_until

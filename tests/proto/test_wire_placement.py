@@ -2,7 +2,7 @@
 and a block that is not leased again while somebody may write into it."""
 
 from collections.abc import Callable
-from dataclasses import replace
+from copy import replace
 from typing import Any
 
 import pytest

@@ -1,6 +1,6 @@
 """Frames that a drafter rarely sees: of the wrong direction, with a key too many, with something else than a list."""
 
-from dataclasses import replace
+from copy import replace
 
 import pytest
 from wire_pairs import SESSION, Pair, connect, counted, reply_arrays

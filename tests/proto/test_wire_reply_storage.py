@@ -1,6 +1,6 @@
 """Replies whose storage is used again, replies under CRC32C, and replies in several ROWs."""
 
-from dataclasses import replace
+from copy import replace
 
 import pytest
 from wire_pairs import Pair, connect, counted, parameters, reply_arrays

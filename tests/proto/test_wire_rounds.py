@@ -1,6 +1,6 @@
 """Rounds and replies: both connections joined in memory, read top to bottom as a protocol."""
 
-from dataclasses import replace
+from copy import replace
 from typing import Any
 
 import pytest

@@ -1,6 +1,6 @@
 """Slots, commits, context credit and heartbeats: both connections joined in memory."""
 
-from dataclasses import replace
+from copy import replace
 from typing import Any
 
 import pytest

@@ -1,6 +1,6 @@
 """STEP frames: their size, their retries, and the bodies of their items."""
 
-from dataclasses import replace
+from copy import replace
 from typing import Any
 
 import pytest

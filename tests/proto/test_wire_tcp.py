@@ -7,7 +7,7 @@ import ssl
 import struct
 import time
 from collections.abc import Callable, Iterator
-from dataclasses import replace
+from copy import replace
 from types import SimpleNamespace
 
 import pytest

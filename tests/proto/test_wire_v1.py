@@ -1,7 +1,7 @@
 """Version 1 of the exchange: who may speak it with whom, greedy sessions only, and replies that are tokens alone."""
 
 from array import array
-from dataclasses import replace
+from copy import replace
 from typing import Any
 
 import pytest

@@ -1,6 +1,6 @@
 """Version 2.1: token ids in place of taps, cache scopes, and what peers of 2.0 are told."""
 
-from dataclasses import replace
+from copy import replace
 from hashlib import sha256
 
 import pytest

@@ -2,7 +2,8 @@
 
 import hashlib
 from array import array
-from dataclasses import dataclass, field, replace
+from copy import replace
+from dataclasses import dataclass, field
 from typing import Any
 
 from dspark_proto import (

@@ -1,6 +1,6 @@
 """The speculative path in one thread (`tests.support.rig`), as fixtures."""
 
-from dataclasses import replace
+from copy import replace
 
 import pytest
 

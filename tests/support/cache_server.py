@@ -2,7 +2,7 @@
 
 import random
 from collections import Counter
-from dataclasses import replace
+from copy import replace
 from itertools import pairwise
 
 from dspark.models.saved import TRANSFER_BLOCK

@@ -1,7 +1,7 @@
 """A target without weights that takes the `Description` of any model, and refuses what the real engines refuse."""
 
 import weakref
-from dataclasses import replace
+from copy import replace
 from itertools import chain
 
 import numpy as np

@@ -1,6 +1,6 @@
 """A drafter for the tap behind the final norm that computes nothing, and keeps all that it was told."""
 
-from dataclasses import replace
+from copy import replace
 from pathlib import Path
 
 import numpy as np

@@ -3,7 +3,8 @@
 import hashlib
 from bisect import bisect_right
 from concurrent.futures import Future
-from dataclasses import dataclass, field, replace
+from copy import replace
+from dataclasses import dataclass, field
 from itertools import accumulate
 
 import numpy as np

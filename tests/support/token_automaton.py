@@ -1,7 +1,8 @@
 """A minimal implementation of `dspark.sampling.grammar.GrammarState`."""
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
+from copy import replace
+from dataclasses import dataclass
 
 import numpy as np
 

@@ -1,4 +1,4 @@
-"""Makes mypy check the field names and types in a call of `copy.replace`, as it does for `dataclasses.replace`."""
+"""Makes mypy check the field names and types in a call of `copy.replace`, as it does for `copy.replace`."""
 
 from collections.abc import Callable
 

@@ -1,7 +1,7 @@
 """What one chain draws: rows by lane and support, and confidences that were fixed before the draw."""
 
 from collections import defaultdict
-from dataclasses import replace
+from copy import replace
 from typing import Any
 
 import numpy as np

@@ -1,6 +1,6 @@
 """A chain that is drawn in one call is the one that Python draws position by position."""
 
-from dataclasses import replace
+from copy import replace
 from types import SimpleNamespace
 
 import numpy as np

@@ -21,6 +21,7 @@ from math import inf, isnan, tanh
 from typing import NamedTuple
 
 import numpy as np
+from msgspec import Struct
 
 from dspark.drafters.answers.recall import AnswerInProgress, AnswerRecall
 from dspark.drafters.kind import MATCH_SUPPORT, DraftChain, DraftOutput, DraftPolicy, HostDrafter
@@ -56,13 +57,12 @@ class DraftedToken(NamedTuple):
         return _confidence_from_logit(self.confidence_logit) / CONFIDENCE_MAX
 
 
-@dataclass(frozen=True, slots=True)
-class WorkerProposal:
+class WorkerProposal(Struct, frozen=True):
     """Drafted tokens (target ids), the row that each was drawn from, and its confidence in units of 2^-24."""
 
-    tokens: list[int] = field(default_factory=list)
-    rows: Sequence[ProposalRow] = field(default_factory=list)
-    confidences: list[int] = field(default_factory=list)
+    tokens: list[int] = []
+    rows: Sequence[ProposalRow] = []
+    confidences: list[int] = []
 
 
 @dataclass(slots=True)

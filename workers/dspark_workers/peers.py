@@ -1,6 +1,6 @@
 """A worker's records of each verifier, and of each verifier's requests."""
 
-from dataclasses import dataclass, field
+from msgspec import Struct
 
 from dspark.drafters.answers.recall import AnswerInProgress
 from dspark.drafters.kind import DraftPolicy
@@ -8,8 +8,7 @@ from dspark_proto import DrafterConnection
 from dspark_workers.ahead.guesses import Guesses
 
 
-@dataclass(slots=True)
-class WorkerLease:
+class WorkerLease(Struct):
     """One request of a verifier: its sampling settings, and its slot in the drafter's KV cache."""
 
     policy: DraftPolicy
@@ -18,19 +17,18 @@ class WorkerLease:
     session: int = 0  # the verifier's id of the request
     state_slot: int | None = None  # None if no slot was free or the context failed; a RESET message tries again
     first_draft_position: int = 0  # the position of `last_drafts[0]`, or 0 before the first round
-    last_drafts: list[int] = field(default_factory=list)  # the last round's draft tokens, with padding
+    last_drafts: list[int] = []  # the last round's draft tokens, with padding
     drawn: int = 0  # the number of `last_drafts` that are not padding
     guesses: Guesses | None = None  # drafts prepared for the next round, which are valid until the context changes
     answer: AnswerInProgress | None = None  # set if the worker may remember this answer (`--remember-answers`)
 
 
-@dataclass(slots=True)
-class VerifierPeer:
+class VerifierPeer(Struct):
     """One verifier: its connection, its leases by its own slot numbers, and the time of its last frame."""
 
     name: bytes
     connection: DrafterConnection
     heard_ns: int
-    leases: dict[int, WorkerLease] = field(default_factory=dict)
+    leases: dict[int, WorkerLease] = {}
     host: str = "local"
     is_probe: bool = False  # whether this is a test connection of `dspark check`

@@ -8,7 +8,8 @@ import logging
 from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import dataclass, field
+
+from msgspec import Struct, field
 
 from dspark.process.access.refusals import (
     PROBE_OFFER,
@@ -33,8 +34,7 @@ MAX_TARGET_NAMES = 64
 """The most names of refused verifiers' targets that are remembered for the log."""
 
 
-@dataclass(slots=True)
-class WorkerCounters:
+class WorkerCounters(Struct):
     """The worker's totals since its start.
 
     `draft_ns` is the time spent drafting, without the link. `judged_tokens` counts drafts whose verification result a

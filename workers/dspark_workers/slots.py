@@ -10,9 +10,9 @@ window moves, its KV entries are therefore recomputed from taps that are kept he
 """
 
 from collections.abc import Sequence
-from dataclasses import dataclass
 
 import numpy as np
+from msgspec import Struct
 
 from dspark.drafters.draft_window import SlidingDraftWindow
 from dspark.drafters.kind import ContextError, DrafterSlots
@@ -22,8 +22,7 @@ LONGEST_TEXT = 1 << 21
 """The limit on a request's tokens, which are kept even outside the window."""
 
 
-@dataclass(slots=True)
-class _Context:
+class _Context(Struct):
     """The extent of one slot's context. All positions but `origin` are relative to `origin`."""
 
     origin: int = 0  # the context's first position in the request's text

@@ -6,8 +6,9 @@ with speculation, and prints the `verdict`.
 """
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field
 from typing import Any, NamedTuple
+
+from msgspec import Struct, field
 
 from dspark.app.chat.timing import AnswerTiming
 
@@ -23,8 +24,7 @@ class AnswerPiece(NamedTuple):
     is_drafted: bool
 
 
-@dataclass(slots=True)
-class ChatAnswer:
+class ChatAnswer(Struct):
     """One answer and its statistics. An answer that overflows the context takes several requests, which are summed."""
 
     text: str = ""
@@ -37,7 +37,7 @@ class ChatAnswer:
     """Whether the user has pressed Ctrl-C."""
     context_tokens: int = 0
     """The tokens of the last request's prompt and completion together."""
-    facts: Mapping[str, Any] = field(default_factory=dict)
+    facts: Mapping[str, Any] = {}
     """The last request's `dspark_chat`, such as `is_context_full` and `is_base_model`."""
     verified_drafts: int = 0
     accepted_drafts: int = 0

@@ -14,8 +14,9 @@ import re
 import time
 from collections.abc import Iterator, Set
 from contextlib import suppress
-from dataclasses import dataclass
 from pathlib import Path
+
+from msgspec import Struct
 
 from dspark import system
 from dspark.process.files import shared_files
@@ -41,8 +42,7 @@ def write_private(path: Path, content: bytes) -> None:
         file.write(content)
 
 
-@dataclass(frozen=True, slots=True)
-class AttachmentStore:
+class AttachmentStore(Struct, frozen=True):
     """The attachments of the conversations in `chats_folder`. Methods that write need that folder's lock."""
 
     chats_folder: Path

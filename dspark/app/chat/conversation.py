@@ -9,7 +9,8 @@ import secrets
 import shlex
 from collections.abc import Callable, Sequence
 from contextlib import closing, suppress
-from dataclasses import dataclass, field, replace
+from copy import replace
+from dataclasses import dataclass, field
 
 from rich.console import Console
 

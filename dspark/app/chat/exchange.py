@@ -8,7 +8,9 @@ forward pass. The server's web chat follows the same rules.
 import time
 from collections.abc import Generator, Iterator, Mapping
 from contextlib import closing
-from dataclasses import dataclass, field, replace
+from copy import replace
+
+from msgspec import Struct, field
 
 from dspark.app.chat import prefill_line
 from dspark.app.chat.answer import AnswerPiece, ChatAnswer
@@ -29,8 +31,7 @@ class ConversationTooLong(ChatError):
     """The earlier turns and the question exceed the context, and no turn may be dropped."""
 
 
-@dataclass(slots=True)
-class ChatExchange:
+class ChatExchange(Struct):
     """The requests that answer one question. Afterwards, `history` says which turns had to be dropped for it.
 
     Without `may_drop`, a conversation that does not fit raises `ConversationTooLong`.

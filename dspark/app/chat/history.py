@@ -5,7 +5,8 @@ a saved conversation: see `saved_format.py` before you change one.
 """
 
 from collections.abc import Iterator
-from dataclasses import dataclass, replace
+from copy import replace
+from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 from dspark.app.chat.attachments import AttachedImage, TextFile

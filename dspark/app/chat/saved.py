@@ -17,9 +17,10 @@ import time
 import unicodedata
 from collections.abc import Iterator, Set
 from contextlib import contextmanager
-from dataclasses import dataclass
 from itertools import chain, count
 from pathlib import Path
+
+from msgspec import Struct
 
 from dspark import system
 from dspark.app.chat import saved_format
@@ -38,8 +39,7 @@ _LOCK_TIMEOUT_S = 10.0
 _LOCK_POLL_S = 0.02
 
 
-@dataclass(frozen=True, slots=True)
-class SavedChat:
+class SavedChat(Struct, frozen=True):
     """A conversation's file as this process last read or wrote it.
 
     `verified_attachments` has the digests of the attachments that were intact in the store at that time.

@@ -6,7 +6,8 @@ later format is refused, and so is never rewritten.
 """
 
 import json
-from dataclasses import asdict, dataclass, replace
+from copy import replace
+from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
 

@@ -7,7 +7,7 @@ pipeline parallelism. *Lenders* are machines that hold some of the target's laye
 
 import json
 from contextlib import suppress
-from dataclasses import replace
+from copy import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 

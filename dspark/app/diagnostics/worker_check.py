@@ -10,7 +10,8 @@ secret or keys answers only a peer that has them too.
 import secrets
 import time
 from contextlib import closing
-from dataclasses import asdict, dataclass, field, replace
+from copy import replace
+from dataclasses import asdict, dataclass, field
 from enum import Enum
 from statistics import median
 from typing import Any

@@ -15,7 +15,8 @@ import time
 import traceback
 from collections import deque
 from contextlib import suppress
-from dataclasses import asdict, replace
+from copy import replace
+from dataclasses import asdict
 from itertools import takewhile
 from pathlib import Path
 from pkgutil import resolve_name

@@ -7,7 +7,7 @@ pass.
 
 import tempfile
 from collections.abc import Iterator
-from dataclasses import replace
+from copy import replace
 from pathlib import Path
 
 import numpy as np

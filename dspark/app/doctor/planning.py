@@ -5,7 +5,7 @@ headers alone. A `ModelPair` is the model with its drafter.
 """
 
 import re
-from dataclasses import replace
+from copy import replace
 
 from dspark.app.doctor.machine import MachineDiagnosis
 from dspark.app.options import llama_options

@@ -6,7 +6,7 @@ An *add-on* is an optional package that `dspark install` provides.
 """
 
 import sys
-from dataclasses import replace
+from copy import replace
 
 from dspark import system
 from dspark.app.instances import head_start

@@ -21,6 +21,8 @@ from contextlib import suppress
 from dataclasses import asdict, dataclass, fields
 from pathlib import Path
 
+from msgspec import Struct
+
 from dspark import system
 from dspark.process.files.user_folders import user_folder
 
@@ -57,8 +59,7 @@ class InstanceRecord:
     """The absolute path of its --models-dir, in which a chat finds the files of its model."""
 
 
-@dataclass(frozen=True, slots=True)
-class ServerInstance:
+class ServerInstance(Struct, frozen=True):
     """A server that runs or has run."""
 
     folder: Path

@@ -1,5 +1,6 @@
 """Reads a mapping of a cluster file key by key. A key that nobody reads is an error with its line number."""
 
+import copy
 import dataclasses
 import re
 from collections.abc import Callable, Collection, Sequence
@@ -128,7 +129,7 @@ class FileSection:
 
     def section(self, key: str) -> FileSection:
         """Take a key whose value is a mapping. A missing key gives an empty section."""
-        return FileSection(self.take(key) or dataclasses.replace(self.value, node=yaml.MappingNode("", []), field=key))
+        return FileSection(self.take(key) or copy.replace(self.value, node=yaml.MappingNode("", []), field=key))
 
     def named(self, key: str) -> dict[str, FileSection]:
         """Take a key whose value maps names to sections, as `groups` does."""
@@ -152,7 +153,7 @@ class FileSection:
             for key, default in dataclasses.asdict(defaults).items()
         }
         self.finish()
-        return dataclasses.replace(defaults, **values)
+        return copy.replace(defaults, **values)
 
     def finish(
         self, other_valid_keys: Collection[str] = (), hint: Callable[[str], str | None] = lambda key: None

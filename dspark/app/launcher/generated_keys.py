@@ -16,7 +16,7 @@ import ipaddress
 import posixpath
 from collections.abc import Collection
 from contextlib import suppress
-from dataclasses import replace
+from copy import replace
 from pathlib import Path
 
 from dspark.app.launcher import state

@@ -7,7 +7,8 @@ A *group* is a cluster file's entry for replicas of a model server. This module 
 import itertools
 import posixpath
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass, replace
+from copy import replace
+from dataclasses import dataclass
 
 from dspark.app.launcher.cluster import VLLM, ClusterSpec, ReplicaSpec, ServiceSpec
 from dspark.errors import UserError

@@ -6,7 +6,8 @@ If the file names no hosts, every rank starts out on a placeholder host of its o
 
 import re
 from collections.abc import Mapping
-from dataclasses import dataclass, field, replace
+from copy import replace
+from dataclasses import dataclass, field
 
 from dspark.app.launcher.cluster import ServiceSpec
 

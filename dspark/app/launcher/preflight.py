@@ -12,7 +12,8 @@ import secrets
 import time
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager
-from dataclasses import asdict, replace
+from copy import replace
+from dataclasses import asdict
 from typing import Any, NamedTuple
 
 from dspark.app.launcher import consistency, generated_keys, offers, resources

@@ -20,7 +20,7 @@ import asyncio
 import time
 from collections.abc import AsyncIterator, Collection, Coroutine, Sequence
 from contextlib import asynccontextmanager, nullcontext, suppress
-from dataclasses import replace
+from copy import replace
 from enum import Enum, auto
 from typing import Any
 

@@ -15,7 +15,8 @@ A replica must keep its original port, so the ports change in three steps:
 """
 
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from copy import replace
+from dataclasses import dataclass
 from typing import Any
 
 from dspark.app.launcher import resources

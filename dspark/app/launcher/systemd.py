@@ -6,7 +6,7 @@ ranks exit by themselves. So restarting each unit separately restarts the replic
 
 import posixpath
 import re
-from dataclasses import replace
+from copy import replace
 from pathlib import Path
 
 from dspark.app.launcher import generated_keys, gpus

@@ -21,7 +21,7 @@ Invariants:
 import os
 from collections.abc import Sequence
 from contextlib import suppress
-from dataclasses import replace
+from copy import replace
 from pathlib import Path
 
 from dspark.app.instances import loaded_model

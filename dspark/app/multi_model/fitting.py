@@ -5,7 +5,8 @@ model fits only if its plan is no *compromise*, such as a short context or layer
 with its drafter.
 """
 
-from dataclasses import dataclass, replace
+from copy import replace
+from dataclasses import dataclass
 from typing import NamedTuple
 
 from dspark.app.options.settings import ModelOptions

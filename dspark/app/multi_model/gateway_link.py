@@ -16,7 +16,7 @@ import hmac
 import json
 import os
 from collections.abc import Callable, Mapping
-from dataclasses import replace
+from copy import replace
 from typing import TYPE_CHECKING, Any
 
 from dspark.app.forwarding.exchange import LOOPBACK

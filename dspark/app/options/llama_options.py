@@ -1,6 +1,6 @@
 """Applies llama.cpp's rules for its options: their defaults, and which of them a draft model inherits."""
 
-from dataclasses import replace
+from copy import replace
 
 from dspark.app.options.settings import ModelOptions
 from dspark.models.engines.engine import AUTO_LAYERS

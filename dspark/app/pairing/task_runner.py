@@ -16,7 +16,7 @@ import socket
 import time
 from collections.abc import Generator, Iterator
 from contextlib import closing
-from dataclasses import replace
+from copy import replace
 from pathlib import Path
 
 from dspark import system

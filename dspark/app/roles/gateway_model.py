@@ -5,7 +5,7 @@ checks come first, so that nothing is evicted for a model that cannot start.
 """
 
 from contextlib import suppress
-from dataclasses import replace
+from copy import replace
 
 from dspark.app.multi_model import gateway_link
 from dspark.app.multi_model.fitting import MemoryFit, TrialPlanner

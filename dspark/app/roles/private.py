@@ -3,7 +3,7 @@
 import io
 import logging
 from contextlib import redirect_stdout
-from dataclasses import replace
+from copy import replace
 
 from dspark.app.roles import single
 from dspark.app.roles.request import ServeRequest

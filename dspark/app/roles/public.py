@@ -1,7 +1,7 @@
 """What the roles with a public port share: their record for other commands, and their paired machines."""
 
 import os
-from dataclasses import replace
+from copy import replace
 
 from dspark import system
 from dspark.app import console

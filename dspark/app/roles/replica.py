@@ -1,7 +1,7 @@
 """The role of one replica of `dspark serve --data-parallel-size`, whose port only its router uses."""
 
 import sys
-from dataclasses import replace
+from copy import replace
 
 from dspark.app.roles import single
 from dspark.app.roles.request import ServeRequest

@@ -4,11 +4,13 @@ That is a parsed command line, not an HTTP request. `choice` picks the process's
 a replica, or a *gateway*, which serves several models through child processes.
 """
 
-from dataclasses import dataclass, replace
+from copy import replace
+from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 import typer
+from msgspec import Struct
 
 from dspark.app.multi_model.options import ModelSection, MultiModelOptions, has_several_models, read_sections
 from dspark.app.options import binding, common, conflicts, file_options, help_pages, llama_options
@@ -121,8 +123,7 @@ class ServeOptions(binding.OptionBundle):
     """The name of the --config section that this child of a gateway serves, or "" for a model without a section."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ServeRequest:
+class ServeRequest(Struct, frozen=True, kw_only=True):
     """A command line of `dspark serve`, in which no two options conflict."""
 
     context: typer.Context

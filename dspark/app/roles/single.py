@@ -5,7 +5,7 @@
 """
 
 from contextlib import ExitStack, nullcontext, suppress
-from dataclasses import replace
+from copy import replace
 from typing import TYPE_CHECKING
 
 import typer

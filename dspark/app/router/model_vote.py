@@ -7,7 +7,8 @@ Replicas of different targets are not compared, since the cluster file or its ro
 
 from collections import defaultdict
 from collections.abc import Mapping
-from dataclasses import dataclass, replace
+from copy import replace
+from dataclasses import dataclass
 
 
 @dataclass(frozen=True, slots=True)

@@ -9,7 +9,8 @@ import asyncio
 import logging
 import math
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from copy import replace
+from dataclasses import dataclass
 
 from dspark.app.forwarding.exchange import LOCAL_SHORTAGES, ForwardedExchange, Headers
 from dspark.app.router.fleet import ReplicaFleet

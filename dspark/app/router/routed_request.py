@@ -13,7 +13,7 @@ Invariants:
 import asyncio
 import logging
 from contextlib import closing, suppress
-from dataclasses import replace
+from copy import replace
 
 import msgspec
 from starlette.responses import Response

@@ -3,7 +3,7 @@
 import ipaddress
 import os
 from collections.abc import Sequence
-from dataclasses import replace
+from copy import replace
 from pathlib import Path
 
 from dspark.app.console import say

@@ -5,7 +5,7 @@ The *demonstration* models are dspark's tiny defaults. The *catalog* is its buil
 sampling that their makers recommend. Whatever the server's operator has set always wins.
 """
 
-from dataclasses import replace
+from copy import replace
 from functools import partial
 
 from dspark.app.serving import default_pair

@@ -12,8 +12,9 @@ import os
 import platform
 import sys
 from collections.abc import Mapping
-from dataclasses import dataclass
 from pathlib import Path
+
+from msgspec import Struct
 
 from dspark import system
 from dspark.app.serving import host_share
@@ -31,8 +32,7 @@ _OLD_GLIBC_THRESHOLD_BYTES = 32 << 20
 PASSIVE_WAIT_VARIABLES = {"OMP_WAIT_POLICY": "PASSIVE", "GOMP_SPINCOUNT": "20000", "KMP_BLOCKTIME": "0"}
 
 
-@dataclass(frozen=True, slots=True)
-class CorePlacement:
+class CorePlacement(Struct, frozen=True):
     """The number of OpenMP threads of a process, and the CPUs that it may run on."""
 
     threads: int

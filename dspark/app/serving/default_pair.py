@@ -6,7 +6,7 @@ releases must agree on their default. A worker without that package uses the def
 """
 
 from collections.abc import Callable
-from dataclasses import replace
+from copy import replace
 
 from dspark.app import console
 from dspark.app.options.common import DEFAULT_TARGET

@@ -3,7 +3,7 @@
 `dspark serve` first treats every model as a language model, and imports this module only after `EmbeddingModelError`.
 """
 
-from dataclasses import replace
+from copy import replace
 
 import numpy as np
 

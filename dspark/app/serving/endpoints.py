@@ -15,9 +15,11 @@ import sys
 import threading
 from collections import ChainMap
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from copy import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
+
+from msgspec import Struct
 
 from dspark import __version__
 from dspark.app import console, interrupts
@@ -60,8 +62,7 @@ Transport = Callable[["ASGIApp", Callable[[], bool], Callable[[], None]], None]
 """A replacement for the HTTP server, such as the Python API's pipes. It is called with (app, is_alive, on_signal)."""
 
 
-@dataclass(frozen=True, slots=True)
-class BoundEndpoint:
+class BoundEndpoint(Struct, frozen=True):
     """An HTTP endpoint whose options are checked and whose port is bound, but which does not listen yet."""
 
     http: HttpOptions

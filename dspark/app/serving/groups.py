@@ -9,7 +9,7 @@ between machines. Instruction sets and threads may differ, and so may whatever c
 """
 
 import hashlib
-from dataclasses import replace
+from copy import replace
 from typing import TYPE_CHECKING, cast
 
 from dspark import __version__

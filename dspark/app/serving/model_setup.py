@@ -8,9 +8,12 @@ frees memory here. So a server that expects guests builds its engine for the `la
 smaller `planned` sizes until they join.
 """
 
-from dataclasses import dataclass, field, fields, replace
+from copy import replace
+from dataclasses import fields
 from functools import partial
 from typing import TYPE_CHECKING
+
+from msgspec import Struct, field
 
 from dspark.app.console import say
 from dspark.app.options import conflicts
@@ -34,8 +37,7 @@ if TYPE_CHECKING:
     from dspark.startup.stage_caches import CacheSizes
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ResolvedModel:
+class ResolvedModel(Struct, frozen=True, kw_only=True):
     """A target and its drafter, with the engine and every size decided."""
 
     requested: ModelOptions

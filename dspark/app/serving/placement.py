@@ -3,7 +3,8 @@
 import ipaddress
 import os
 from collections.abc import MutableMapping
-from dataclasses import dataclass, replace
+from copy import replace
+from dataclasses import dataclass
 
 from dspark.app import systems
 from dspark.app.options.settings import ModelOptions, ParallelismOptions

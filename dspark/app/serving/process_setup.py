@@ -5,7 +5,9 @@ packed (dspark's CPU kernels), torch or llama.cpp. `given_or` replaces `AUTO`, a
 """
 
 import logging
-from dataclasses import dataclass, replace
+from copy import replace
+
+from msgspec import Struct
 
 from dspark.app.options import llama_options
 from dspark.app.options.settings import ModelOptions
@@ -18,8 +20,7 @@ from dspark.startup.request import given_or
 logger = logging.getLogger(__name__)
 
 
-@dataclass(frozen=True, slots=True)
-class ProcessRuntime:
+class ProcessRuntime(Struct, frozen=True):
     """The resolved dtype and thread count of a process."""
 
     dtype: str

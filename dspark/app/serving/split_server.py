@@ -18,8 +18,9 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from contextlib import AbstractContextManager, ExitStack, nullcontext
-from dataclasses import dataclass
 from typing import TYPE_CHECKING
+
+from msgspec import Struct
 
 from dspark import system
 from dspark.app.serving import ports
@@ -45,8 +46,7 @@ LAST_ANSWERS_S = 1.0
 """The time for which a server still answers 503 before it exits and leaves the restart to a supervisor."""
 
 
-@dataclass(frozen=True, slots=True)
-class TargetPlacement:
+class TargetPlacement(Struct, frozen=True):
     """Where a target is loaded. `group` is None if this process loads it alone, or through llama.cpp's RPC."""
 
     group: RankGroup | Pipeline | None = None

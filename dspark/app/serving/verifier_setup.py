@@ -10,9 +10,11 @@ import threading
 import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field, replace
+from copy import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
+
+from msgspec import Struct, field
 
 from dspark import system
 from dspark.app.console import say
@@ -61,8 +63,7 @@ _EXPECTED_READ_BYTES_PER_S = 100e6
 """The speed of a slow disk. It sets the watchdog's timeout while a weight file is read for a check."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class VerifierOptions:
+class VerifierOptions(Struct, frozen=True, kw_only=True):
     """A verifier's options other than those of its model and its HTTP endpoint."""
 
     decoding: DecodingOptions

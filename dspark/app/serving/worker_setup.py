@@ -6,7 +6,7 @@ verifying. `remembering` holds the options for drafting from earlier answers.
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from dataclasses import replace
+from copy import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 

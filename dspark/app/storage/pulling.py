@@ -7,7 +7,7 @@ explains. Its *mmproj* is llama.cpp's GGUF with its image encoder.
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from dataclasses import replace
+from copy import replace
 from functools import partial
 from pathlib import Path
 

@@ -6,9 +6,9 @@ key and `cache_salt`, under a secret. Each scope has one row of a preallocated m
 
 import threading
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
 
 import numpy as np
+from msgspec import Struct
 from numpy.typing import NDArray
 
 Tokens = NDArray[np.int32]
@@ -24,8 +24,7 @@ PADDING_TOKENS = 128
 """The number of `GAP` markers before each row, because `native/answers.c` reads that far back."""
 
 
-@dataclass(slots=True)
-class ScopeAnswers:
+class ScopeAnswers(Struct):
     """One scope's row of the matrix. The first `length` of its `tokens` are the answers, oldest first."""
 
     tokens: Tokens

@@ -20,7 +20,8 @@ These are refused too:
 """
 
 from collections.abc import Mapping
-from dataclasses import dataclass, replace
+from copy import replace
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, NamedTuple
 

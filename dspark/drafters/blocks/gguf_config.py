@@ -16,7 +16,7 @@ A file with any feature that `DrafterConfig` cannot express is refused, so that 
 """
 
 from collections.abc import Mapping
-from dataclasses import replace
+from copy import replace
 from typing import Any
 
 import numpy as np

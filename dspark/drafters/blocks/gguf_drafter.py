@@ -6,7 +6,7 @@ target's tokens, its *draft vocabulary*, which the tensor `DRAFT_IDS` lists.
 """
 
 import math
-from dataclasses import replace
+from copy import replace
 from functools import cached_property
 from typing import NamedTuple
 

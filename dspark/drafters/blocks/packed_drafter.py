@@ -12,7 +12,7 @@ A *slot* is one request's part of the KV cache. *Base logits* are the pass's log
 
 import ctypes
 from collections.abc import Mapping, Sequence
-from dataclasses import replace
+from copy import replace
 from itertools import accumulate
 
 import gguf

@@ -5,7 +5,7 @@ renamed tensors. Two things that no target has are filled in afterwards: DFlash 
 of a *block*, which is the draft positions that one pass computes together.
 """
 
-from dataclasses import replace
+from copy import replace
 
 from dspark.drafters.blocks.drafter_config import DrafterConfig
 from dspark.models.config import DecoderConfig

@@ -11,7 +11,7 @@ a seed gives the same drafts on every processor.
 """
 
 from collections.abc import Mapping
-from dataclasses import replace
+from copy import replace
 
 import numpy as np
 

@@ -5,7 +5,7 @@ A drafter may predict only a subset of the target's tokens, by *draft ids*. The 
 the target. A `TargetOutline` gives those tensors without loading the rest of the target.
 """
 
-from dataclasses import replace
+from copy import replace
 from pathlib import Path
 
 from dspark.drafters import ignored

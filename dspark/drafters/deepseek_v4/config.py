@@ -8,8 +8,9 @@ even in a model with three stages.
 """
 
 from collections.abc import Mapping
-from dataclasses import dataclass
 from typing import Any, NamedTuple
+
+from msgspec import Struct
 
 from dspark.drafters.ignored import BOOKKEEPING_FIELDS, unknown_fields
 from dspark.models.config import DecoderConfig, ModelConfigError, TargetSizes, check_sizes, fields_of, integer, positive
@@ -127,8 +128,7 @@ V41 = V4Design(
 )
 
 
-@dataclass(frozen=True, slots=True)
-class V4Config:
+class V4Config(Struct, frozen=True):
     """The sizes and conventions of the drafter.
 
     A tap is the mean of the output streams of one of the zero-based `target_layer_ids`, which may include the last

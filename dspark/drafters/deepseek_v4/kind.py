@@ -7,11 +7,12 @@ the target's hidden states (*taps*), and computes a *block* of drafts in one pas
 
 import logging
 import math
-from dataclasses import dataclass, replace
+from copy import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 import numpy as np
+from msgspec import Struct
 
 from dspark.drafters.blocks import loading as blocks
 from dspark.drafters.deepseek_v4 import releases, tensors
@@ -42,8 +43,7 @@ The positions of a block attend to each other, so its size changes all drafts.
 """
 
 
-@dataclass(frozen=True, slots=True)
-class V4Spec:
+class V4Spec(Struct, frozen=True):
     """The `DrafterSpec` of DeepSeek-V4's built-in drafter."""
 
     location: Path

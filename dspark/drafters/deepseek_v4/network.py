@@ -19,7 +19,7 @@ measured.
 """
 
 from collections.abc import Mapping
-from dataclasses import replace
+from copy import replace
 
 import torch
 from torch import Tensor

@@ -17,10 +17,10 @@ share one entry, which can change a draft but not the output.
 """
 
 from collections.abc import Hashable, Iterator, Sequence
-from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, cast
 
 import numpy as np
+from msgspec import Struct, field
 
 from dspark.drafters.kind import ContextError, DraftChain, DraftOutput
 from dspark.drafters.mtp.network import HeadRows, HeadSizes, Hidden, MtpNetwork, bf16_to_float32
@@ -39,8 +39,7 @@ _NO_TAPS = np.empty((0, 0), np.uint16)
 _NO_LOGITS = np.empty((0, 0), np.float32)
 
 
-@dataclass(slots=True)
-class _Request:
+class _Request(Struct):
     """The state of one slot. All positions except `start` count from the start of its context window."""
 
     scope: Hashable

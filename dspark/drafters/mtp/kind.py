@@ -7,8 +7,10 @@ verifier, and loads it in a worker. A *companion* is a separate GGUF with the he
 """
 
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from copy import replace
 from pathlib import Path
+
+from msgspec import Struct
 
 from dspark.drafters.draft_window import limit_to_window
 from dspark.drafters.kind import Drafter, LoadSettings, RequiredTensors, build_compatibility, final_tap_width
@@ -42,8 +44,7 @@ It is lower than a draft model's, since a pass of one layer costs less.
 ONE_RANK = "an MTP head is one layer, and runs on one rank: give its worker --tensor-parallel-size 1"
 
 
-@dataclass(frozen=True, slots=True)
-class MtpSpec:
+class MtpSpec(Struct, frozen=True):
     """The `DrafterSpec` of an MTP head.
 
     `place` tells the user where the head is stored. `digest` is a fast hash of only the ends of its files. `sizes`

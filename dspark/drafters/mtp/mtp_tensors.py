@@ -8,7 +8,7 @@ its target.
 """
 
 from collections.abc import Iterable
-from dataclasses import replace
+from copy import replace
 from pathlib import Path
 
 import numpy as np

@@ -13,7 +13,8 @@ the last norm, and only the LM head reads its output.
 
 import math
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from copy import replace
+from dataclasses import dataclass
 from typing import Any, Protocol
 
 import numpy as np

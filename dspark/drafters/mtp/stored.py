@@ -7,8 +7,9 @@ without loading, or even downloading, the rest.
 
 import re
 from collections.abc import Collection, Iterator, Mapping
-from dataclasses import dataclass
 from typing import Any, NamedTuple
+
+from msgspec import Struct
 
 from dspark.drafters import ignored
 from dspark.drafters.kind import RequiredTensors
@@ -47,8 +48,7 @@ class NoHeadError(ModelConfigError):
     """A model has no MTP head, or one whose layout dspark does not know."""
 
 
-@dataclass(frozen=True, slots=True)
-class CheckpointHead:
+class CheckpointHead(Struct, frozen=True):
     """A head in the safetensors files of `model`. `config_json` describes that model, and `config` the head."""
 
     model: TargetOutline
@@ -76,8 +76,7 @@ class CheckpointHead:
             return mtp_tensors.in_checkpoint(self.config_json, self.files.fetch_tensors(names))
 
 
-@dataclass(frozen=True, slots=True)
-class GgufHead:
+class GgufHead(Struct, frozen=True):
     """The head of a GGUF `model`. `file` is the model's GGUF or its companion, and `place` tells the user which."""
 
     model: SourceOutline

@@ -6,10 +6,10 @@ In this file, `blocks` are the GGUF's layers `blk.N`.
 """
 
 import re
-from dataclasses import dataclass
 from enum import Enum
 
 import numpy as np
+from msgspec import Struct
 
 from dspark.models.config import DecoderConfig, ModelConfigError, TargetSizes, add_path_to_errors, fields_of
 from dspark.models.engines.llama_cpp.engine import MTP_ARCHITECTURES
@@ -45,8 +45,7 @@ DRAFTER_ARCHITECTURES = frozenset(_TYPES_BY_ARCHITECTURE)
 """The architectures of the GGUFs that can only draft."""
 
 
-@dataclass(frozen=True, slots=True)
-class LlamaDrafterGraph:
+class LlamaDrafterGraph(Struct, frozen=True):
     """A drafter for which llama.cpp has a compute graph, as its GGUF describes it."""
 
     file: GgufFile

@@ -15,9 +15,11 @@ cached, and after a failed pass dspark falls back to prompt lookup.
 
 import logging
 from contextlib import nullcontext, suppress
-from dataclasses import dataclass, replace
+from copy import replace
 from pathlib import Path
 from typing import NoReturn
+
+from msgspec import Struct
 
 from dspark.drafters import ignored
 from dspark.drafters.blocks.gguf_drafter import GgufDrafter
@@ -50,8 +52,7 @@ DEFAULT_PASSES = 3
 """The default number of drafts in a round, for a drafter that takes one pass for each."""
 
 
-@dataclass(frozen=True, slots=True)
-class GraphSpec:
+class GraphSpec(Struct, frozen=True):
     """The `DrafterSpec` of a drafter in one of llama.cpp's layouts."""
 
     location: Path

@@ -7,7 +7,7 @@ request, and a *cell* is the KV entry of one position. The *assistant* is Gemma 
 
 import re
 from collections.abc import Sequence
-from dataclasses import replace
+from copy import replace
 from typing import TYPE_CHECKING, NamedTuple, cast
 
 from dspark.drafters.kind import Drafter, LoadSettings

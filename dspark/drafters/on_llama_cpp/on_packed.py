@@ -5,7 +5,7 @@ The drafter has the same identity in the handshake on both engines, so each work
 """
 
 import math
-from dataclasses import replace
+from copy import replace
 
 from dspark.drafters.blocks import loading as blocks
 from dspark.drafters.blocks import packed_drafter

@@ -17,9 +17,10 @@ is evicted first.
 """
 
 from collections.abc import Collection, Hashable, Sequence
-from dataclasses import dataclass, field
 from operator import itemgetter
 from typing import Any, Protocol, cast
+
+from msgspec import Struct
 
 from dspark.drafters.small_model.branches import MAX_TREE_TOKENS, DraftTreeBranches
 from dspark.models.message_ends import message_ends
@@ -54,14 +55,13 @@ class PoolingModel(DraftingModel, Protocol):
     def free_slot(self, cache: Any, slot: int, keep: int = 0) -> None: ...
 
 
-@dataclass(slots=True, eq=False)
-class _Line:
+class _Line(Struct, eq=False):
     """One sequence of the KV cache."""
 
     number: int
     scope: Hashable = None
-    tokens: list[int] = field(default_factory=list)
-    states: dict[int, Any] = field(default_factory=dict)
+    tokens: list[int] = []
+    states: dict[int, Any] = {}
     """The state checkpoints by position, least recently used first. Lines with the same prefix share them."""
     written: int = 0
     """The number of positions that occupy memory in the KV pool."""
@@ -71,16 +71,15 @@ class _Line:
     """The token tree that follows `tokens` in the KV cache, until the line's next ordinary pass."""
 
 
-@dataclass(slots=True)
-class _Context:
+class _Context(Struct):
     """The committed text of one slot. It has no `line` until something is computed."""
 
     scope: Hashable
-    text: list[int] = field(default_factory=list)
+    text: list[int] = []
     line: _Line | None = None
     matched: int = 0
     """The number of leading tokens that are known to be equal in the text and the line."""
-    checkpoints: list[int] = field(default_factory=list)
+    checkpoints: list[int] = []
     """The ascending positions where a state should be saved, as chosen for a text of `planned_length` tokens."""
     planned_length: int = 0
 

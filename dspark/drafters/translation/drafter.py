@@ -13,10 +13,10 @@ round, and a *shortlist* is the part of the vocabulary for which logits are comp
 """
 
 from collections.abc import Generator, Hashable, Iterator, Sequence
-from dataclasses import dataclass, field
 from math import exp, log, nan
 
 import numpy as np
+from msgspec import Struct
 
 from dspark.drafters.kind import DraftChain, DraftOutput
 from dspark.drafters.small_model.contexts import ModelContexts
@@ -47,13 +47,12 @@ type _Estimate = Generator[Question, None, Distribution]
 """A running estimate of the next target token. It yields questions, and returns the distribution."""
 
 
-@dataclass(slots=True)
-class _DistributionCache:
+class _DistributionCache(Struct):
     """The draft model's distributions, by the tokens that follow the first `text_length` of a slot's text."""
 
     text_length: int = 0
-    by_tail: dict[Tail, Distribution] = field(default_factory=dict)
-    waiting: dict[tuple[int, ...], tuple[_Estimate, Question]] = field(default_factory=dict)
+    by_tail: dict[Tail, Distribution] = {}
+    waiting: dict[tuple[int, ...], tuple[_Estimate, Question]] = {}
     """The estimates that wait for a pass over a token tree, by the tokens of their chains."""
 
     def has_answer(self, question: Question) -> bool:

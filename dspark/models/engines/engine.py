@@ -9,7 +9,8 @@ Every refusal is a ModelConfigError that says why. `register` then asks the next
 import logging
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from copy import replace
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Literal
 
 from dspark.models.config import ModelConfigError

@@ -5,9 +5,11 @@ KV cache.
 """
 
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from copy import replace
 from enum import Enum, auto
 from typing import Final, NamedTuple
+
+from msgspec import Struct
 
 from dspark.models.engines.device import RPC, EngineDevice
 
@@ -31,8 +33,7 @@ class OffloadedPart(NamedTuple):
     """The fraction of the KV cache that is on the GPUs, from 0 to 1."""
 
 
-@dataclass(frozen=True, slots=True)
-class Offload:
+class Offload(Struct, frozen=True):
     """The ways in which a model's layers can be divided between the host and some GPUs."""
 
     gpus: Sequence[EngineDevice]
@@ -91,8 +92,7 @@ class Offload:
         return " and ".join(dict.fromkeys(gpu.description if gpu.backend == RPC else "the GPU" for gpu in self.gpus))
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Footprint:
+class Footprint(Struct, frozen=True, kw_only=True):
     """A model's memory needs in bytes, on all ranks together. Fields mean the same as in `ModelDescription`."""
 
     max_context: int

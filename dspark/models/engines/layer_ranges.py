@@ -6,7 +6,7 @@ the embedding, the final norm and the LM head. *Taps* are the layer outputs that
 
 import math
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import replace
+from copy import replace
 from typing import NamedTuple
 
 from dspark.models.config import DecoderConfig, ModelConfigError

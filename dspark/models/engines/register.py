@@ -10,7 +10,7 @@ An engine's module is imported only when the engine is asked, because importing 
 import logging
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
-from dataclasses import replace
+from copy import replace
 from functools import cache
 from pkgutil import resolve_name
 from typing import TYPE_CHECKING, Any

@@ -13,11 +13,12 @@ Every expert is divided like a dense MLP, so that the ranks have equal work whic
 
 import math
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
+from copy import replace
 from typing import TYPE_CHECKING, Any, ClassVar, Protocol, runtime_checkable
 
 import numpy as np
 from gguf import GGMLQuantizationType as Kind
+from msgspec import Struct
 from numpy.typing import NDArray
 
 from dspark.models.config import DecoderConfig, DeltaNet, ModelConfigError
@@ -162,8 +163,7 @@ def _scale_range(span: range, width: int, offset: int = 0) -> range:
     return range(offset + span.start * width, offset + span.stop * width)
 
 
-@dataclass(frozen=True, slots=True)
-class _BlockWidths:
+class _BlockWidths(Struct, frozen=True):
     """The width of a quantisation block, in each kind of matrix that is divided by its inputs."""
 
     attention: int = 1
@@ -172,8 +172,7 @@ class _BlockWidths:
     experts: int = BLOCK
 
 
-@dataclass(frozen=True, slots=True)
-class RankShare:
+class RankShare(Struct, frozen=True):
     """The part of a model that one tensor-parallel rank holds."""
 
     ranks: NetworkRanks

@@ -6,7 +6,7 @@ logits, and a draft of such a token is rejected like any other. A model without 
 
 import math
 from collections.abc import Sequence
-from dataclasses import replace
+from copy import replace
 from typing import Any, cast
 
 import numpy as np

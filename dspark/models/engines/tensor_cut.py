@@ -5,11 +5,12 @@ The tensor is either a torch tensor, or a `StoredTensor`, which is still in its 
 
 import math
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from copy import replace
 from typing import TYPE_CHECKING
 
 import numpy as np
 from gguf import GGMLQuantizationType as Kind
+from msgspec import Struct
 
 from dspark.models.files.mapped_pages import read_once
 from dspark.models.files.stored_tensor import StackedTensors, StoredTensor, as_floats, block_sizes, from_floats
@@ -21,8 +22,7 @@ _MAX_PIECE_ROWS = 256
 """The number of rows whose columns are cut at a time."""
 
 
-@dataclass(frozen=True, slots=True)
-class TensorCut:
+class TensorCut(Struct, frozen=True):
     """The spans of either the rows (outputs) or the columns (inputs) that a rank keeps. With neither, it keeps all."""
 
     rows: Sequence[range] = ()

@@ -5,8 +5,9 @@ something else is worse than a model that does not load.
 """
 
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field
 from typing import Any
+
+from msgspec import Struct
 
 from dspark.models import rotary
 from dspark.models.config import (
@@ -39,8 +40,7 @@ _REFUSED_FIELD_REMEDIES = {
 }
 
 
-@dataclass(frozen=True, slots=True)
-class ModelFamily:
+class ModelFamily(Struct, frozen=True):
     """How a family differs from a plain Llama."""
 
     architecture: str
@@ -49,15 +49,15 @@ class ModelFamily:
     """A function that adds the family's special fields to the config that was read as a Llama's."""
     aliases: tuple[str, ...] = ()
     """Further `architectures` of this family."""
-    wrappers: Mapping[str, str] = field(default_factory=dict)
+    wrappers: Mapping[str, str] = {}
     """The multimodal architectures that contain this text model, each with the `model_type` of its `text_config`."""
     handled_fields: frozenset[str] = frozenset()
     """The fields that other families refuse, and that this family's `configure` reads."""
-    defaults: Fields = field(default_factory=dict)
+    defaults: Fields = {}
     """What transformers assumes for this family where config.json is silent."""
     activation: tuple[str, str] = ("hidden_act", "silu")
     """The field that names the MLP's activation, and its only supported value."""
-    renamed: Mapping[str, str] = field(default_factory=dict)
+    renamed: Mapping[str, str] = {}
     """The name in `shapes.py` of each tensor that a Hugging Face checkpoint calls otherwise, within a layer."""
     norm_offset: float = 0.0
     """The number to add to the norm weights of a model directory. In a GGUF, the converter has already added it."""
@@ -73,9 +73,9 @@ class ModelFamily:
     """The values of a GGUF's `general.architecture`. It is empty if the converter writes another family's."""
     gguf_paired: bool = False
     """Whether the converter reorders q and k, so that the two rows which RoPE rotates together are adjacent."""
-    gguf_renamed: Mapping[str, str] = field(default_factory=dict)
+    gguf_renamed: Mapping[str, str] = {}
     """The name in `shapes.py` of each GGUF tensor that other families lack or use otherwise, within a layer."""
-    gguf_fields: Mapping[str, str] = field(default_factory=dict)
+    gguf_fields: Mapping[str, str] = {}
     """The config.json field for each GGUF key that other families lack."""
     gguf_implied: Callable[[Fields], Fields] | None = None
     """A function that returns the fields which llama.cpp derives from other fields and from the tensors' names."""

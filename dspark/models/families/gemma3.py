@@ -3,7 +3,7 @@
 Five of six layers have a sliding window, with a separate RoPE base. The outputs of attention and MLP are normed too.
 """
 
-from dataclasses import replace
+from copy import replace
 
 from dspark.models.config import DecoderConfig, UnsupportedError, positive
 from dspark.models.families.family import Fields, ModelFamily, windows

@@ -8,7 +8,7 @@ It differs from Gemma 3 in these ways:
 - The MoE model has experts in addition to its dense MLP.
 """
 
-from dataclasses import replace
+from copy import replace
 from typing import Any
 
 from dspark.models import rotary

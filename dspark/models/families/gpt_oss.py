@@ -1,6 +1,6 @@
 """Reads the config of gpt-oss: MXFP4 experts with a clamped SwiGLU, biases, attention sinks and sliding windows."""
 
-from dataclasses import replace
+from copy import replace
 
 from dspark.models import rotary
 from dspark.models.config import DecoderConfig, UnsupportedError, UnsupportedQuantizationError, positive

@@ -1,6 +1,6 @@
 """Reads the config of Granite 3 and 4 without Mamba layers: a dense or MoE Llama with four scaling factors."""
 
-from dataclasses import replace
+from copy import replace
 
 from dspark.models.config import DecoderConfig, UnsupportedError, integer, positive
 from dspark.models.families.family import GGUF_EXPERTS, Fields, ModelFamily, experts

@@ -1,6 +1,6 @@
 """The Mistral family: a Llama whose layers may have a sliding window. Its GGUFs belong to the Llama family."""
 
-from dataclasses import replace
+from copy import replace
 
 from dspark.models.config import DecoderConfig
 from dspark.models.families.family import Fields, ModelFamily, windows

@@ -5,7 +5,7 @@ Like Gemma, it norms the outputs of attention and MLP, and caps its logits. Like
 It also norms its embeddings, queries and keys, all without weights.
 """
 
-from dataclasses import replace
+from copy import replace
 
 from dspark.models.config import DecoderConfig, ModelConfigError, UnsupportedError, check_sizes, positive
 from dspark.models.families import gemma3

@@ -1,6 +1,6 @@
 """The family of Phi-3, Phi-3.5 and Phi-4, whose files fuse the QKV projections, and the gate and up projections."""
 
-from dataclasses import replace
+from copy import replace
 
 from dspark.models.config import DecoderConfig
 from dspark.models.families.family import Fields, ModelFamily, windows

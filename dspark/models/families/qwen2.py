@@ -1,6 +1,6 @@
 """The family of Qwen2 and Qwen2.5: a Llama whose query, key and value projections have biases."""
 
-from dataclasses import replace
+from copy import replace
 
 from dspark.models.config import DecoderConfig
 from dspark.models.families.family import Fields, ModelFamily, windows

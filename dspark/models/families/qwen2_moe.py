@@ -1,6 +1,6 @@
 """The Qwen2-MoE family, which has routed experts, and a shared expert whose output is gated."""
 
-from dataclasses import replace
+from copy import replace
 
 from dspark.models.config import DecoderConfig, MoeConfig, UnsupportedError, integer
 from dspark.models.families.family import GGUF_EXPERTS, Fields, ModelFamily, experts, refuse_windows

@@ -1,6 +1,6 @@
 """The family of dense Qwen3 models: a Llama with QK norm, an RMS norm of each head of queries and keys."""
 
-from dataclasses import replace
+from copy import replace
 
 from dspark.models.config import DecoderConfig
 from dspark.models.families.family import Fields, ModelFamily

@@ -5,7 +5,7 @@ fourth has gated attention, with RoPE on a quarter of each head. That RoPE is M-
 an image's time, height and width, and for text all three axes have the same position.
 """
 
-from dataclasses import replace
+from copy import replace
 
 from dspark.models.config import (
     DecoderConfig,

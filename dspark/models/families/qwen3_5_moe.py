@@ -1,6 +1,6 @@
 """The MoE models of Qwen3.5 and its successors, such as 35B-A3B. They have a shared expert whose output is gated."""
 
-from dataclasses import replace
+from copy import replace
 
 from dspark.models.config import DecoderConfig, integer
 from dspark.models.families import qwen2_moe, qwen3_5

@@ -1,6 +1,6 @@
 """The Qwen3-MoE family, such as 30B-A3B and Qwen3-Coder. It has no shared expert."""
 
-from dataclasses import replace
+from copy import replace
 
 from dspark.models.config import DecoderConfig
 from dspark.models.families.family import GGUF_EXPERTS, Fields, ModelFamily

@@ -7,7 +7,7 @@ Qwen4 adds three things to Qwen3.5, and `config.py` has their formulas:
 - usually a sigmoid instead of SiLU as the output gate of Gated DeltaNet
 """
 
-from dataclasses import replace
+from copy import replace
 
 from dspark.models.config import DecoderConfig, HyperConnections, IndexerConfig, UnsupportedError, integer
 from dspark.models.families import qwen3_5

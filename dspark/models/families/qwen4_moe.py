@@ -5,7 +5,7 @@ They add experts to `qwen4.py`, which explains hyper-connections (`hc`), mixers 
 it PLE, for per-layer embedding.
 """
 
-from dataclasses import replace
+from copy import replace
 
 from dspark.models.config import (
     BrokenConversionError,

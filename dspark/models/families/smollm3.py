@@ -1,6 +1,6 @@
 """The SmolLM3 family: a Llama in which every fourth layer has no rotary embedding."""
 
-from dataclasses import replace
+from copy import replace
 
 from dspark.models.config import DecoderConfig, ModelConfigError, positive
 from dspark.models.families.family import Fields, ModelFamily, refuse_windows

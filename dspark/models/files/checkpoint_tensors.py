@@ -1,7 +1,7 @@
 """Converts the tensors of a Hugging Face directory to the names and shapes that dspark's engines use (`shapes.py`)."""
 
 from collections.abc import Iterator
-from dataclasses import replace
+from copy import replace
 
 from dspark.models.config import DecoderConfig
 from dspark.models.families.family import ModelFamily

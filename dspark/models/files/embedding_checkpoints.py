@@ -1,7 +1,7 @@
 """Recognises the checkpoints that are embedding models or cross-encoders, and reads those that are decoders."""
 
 from collections.abc import Mapping
-from dataclasses import replace
+from copy import replace
 from pathlib import Path
 from typing import Any
 

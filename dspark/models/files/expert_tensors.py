@@ -11,7 +11,7 @@ Conversions are lazy. A `StackedTensors` converts one expert when it is read, so
 
 import re
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import replace
+from copy import replace
 
 import numpy as np
 from gguf import GGMLQuantizationType as Kind

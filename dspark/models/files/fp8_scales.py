@@ -5,10 +5,10 @@ Per-tensor, per-row and per-block scales are all represented as a grid of blocks
 
 import math
 from collections.abc import Iterable
-from dataclasses import dataclass
 
 import numpy as np
 from gguf import GGMLQuantizationType as Kind
+from msgspec import Struct
 
 from dspark.models.families.quantization_config import BlockSize
 
@@ -18,8 +18,7 @@ _FP16_UNDERFLOW_BOUND = 2.0**-12
 """If the scales allow no weight above this, most weights are subnormal in fp16, and keep fewer bits than in bf16."""
 
 
-@dataclass(frozen=True, slots=True)
-class ScaleGrid:
+class ScaleGrid(Struct, frozen=True):
     """The scales of a matrix's blocks. The last block of each axis may reach beyond the matrix."""
 
     scales: np.ndarray

@@ -10,7 +10,7 @@ model's quantiser has folded in (`hadamard.py`).
 import importlib.util
 import re
 from collections.abc import Iterator
-from dataclasses import replace
+from copy import replace
 from functools import cached_property
 from pathlib import Path
 

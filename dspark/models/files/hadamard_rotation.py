@@ -5,15 +5,14 @@ and s has a sign for each column. Whoever uses such a matrix must either rotate 
 CPU kernels do, or restore its rows.
 """
 
-from dataclasses import dataclass
 from functools import cache
 
 import numpy as np
+from msgspec import Struct
 from numpy.typing import NDArray
 
 
-@dataclass(frozen=True, slots=True, eq=False)
-class HadamardRotation:
+class HadamardRotation(Struct, frozen=True, eq=False):
     block_size: int
     signs: NDArray[np.float32]
     groups_value_heads: bool = False

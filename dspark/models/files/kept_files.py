@@ -26,8 +26,9 @@ import tempfile
 import threading
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
-from dataclasses import dataclass
 from pathlib import Path
+
+from msgspec import Struct
 
 from dspark import system
 from dspark.errors import WeightsChangedError
@@ -191,8 +192,7 @@ class _KeptModel:
         return stand_in
 
 
-@dataclass(frozen=True, slots=True)
-class _KeptName:
+class _KeptName(Struct, frozen=True):
     """The user's name of a kept model. A tag, a link or a folder of GGUFs may come to stand for another model."""
 
     path: Path

@@ -7,10 +7,10 @@ system's page cache holds what was read recently.
 
 import re
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
 from pathlib import Path
 
 import numpy as np
+from msgspec import Struct
 from numpy.typing import NDArray
 
 from dspark.models.config import ModelConfigError, NgramConfig
@@ -27,8 +27,7 @@ GGUF_SCALE = "per_layer_token_embd.scale"
 _SHARD = re.compile(r"ngram_embedding\.shard_(\d{1,9})\.weight")
 
 
-@dataclass(frozen=True, slots=True)
-class NgramHash:
+class NgramHash(Struct, frozen=True):
     """The constants that hash a token and its predecessors to one row for each *head*, a section of the table.
 
     They have up to 63 bits, so they must never pass through floats.

@@ -26,12 +26,12 @@ NVFP4 has one `weight_scale` in FP8 for every 16 weights. FP8 has one for the te
 """
 
 from collections.abc import Container, Mapping
-from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
 
 import numpy as np
 from gguf import GGMLQuantizationType as Kind
+from msgspec import Struct
 from numpy.typing import NDArray
 
 from dspark.models.config import ModelConfigError
@@ -123,8 +123,7 @@ def is_known_part(name: str) -> bool:
     return part in _IGNORED_PARTS or (part in _QUANTIZED_PARTS and part not in _REFUSED_PARTS)
 
 
-@dataclass(frozen=True, slots=True)
-class _QuantizedModule:
+class _QuantizedModule(Struct, frozen=True):
     """The tensors of one quantised matrix, each with its file, by the last part of their names."""
 
     name: str

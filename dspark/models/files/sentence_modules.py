@@ -5,11 +5,11 @@ Invariant: a setting that would change the vectors is either obeyed or refused b
 
 import json
 from collections.abc import Mapping
-from dataclasses import dataclass
 from pathlib import Path, PurePosixPath
 from typing import Any
 
 import numpy as np
+from msgspec import Struct
 from numpy.typing import NDArray
 
 from dspark.models.config import ModelConfigError, fields_of, positive, read_json, read_text
@@ -38,8 +38,7 @@ _KNOWN_TRANSFORMER_KEYS = frozenset(
 """The Transformer module's settings that are obeyed, checked or without effect. Other keys may change the vectors."""
 
 
-@dataclass(frozen=True, slots=True)
-class DenseLayer:
+class DenseLayer(Struct, frozen=True):
     """A linear layer after the pooling."""
 
     weight: StoredTensor
@@ -61,8 +60,7 @@ class DenseLayer:
         return weight, as_floats(self.bias).reshape(-1) if self.bias else np.zeros(len(weight), np.float32)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class SentenceModules:
+class SentenceModules(Struct, frozen=True, kw_only=True):
     """The pre- and post-processing of an embedding model. The defaults apply if it has no files that state it."""
 
     pooling: str | None = None

@@ -6,12 +6,13 @@ at a time. The packed (CPU) engine *packs* a matrix, which means that it reorder
 
 import math
 from collections.abc import Callable
-from dataclasses import dataclass, replace
+from copy import replace
 from enum import IntEnum
 from functools import cache
 
 import gguf
 import numpy as np
+from msgspec import Struct
 
 from dspark.models.config import ModelConfigError
 from dspark.models.files.hadamard_rotation import HadamardRotation
@@ -47,8 +48,7 @@ _MAX_PIECE_ROWS = 256
 """The most rows that a lazy matrix reads at a time."""
 
 
-@dataclass(frozen=True, slots=True)
-class StackedTensors:
+class StackedTensors(Struct, frozen=True):
     """A lazy concatenation of `count` matrices of `rows` rows each, which are not contiguous in their file.
 
     Rows are assembled only when they are read, because joining all experts at once would be a second copy of the model.
@@ -80,8 +80,7 @@ class StackedTensors:
         return any(self.matrix(index).any() for index in range(self.count))
 
 
-@dataclass(frozen=True, slots=True)
-class StoredTensor:
+class StoredTensor(Struct, frozen=True):
     """A tensor's bytes, with their format and shape.
 
     Compiled code reads as many bytes as format and shape call for, so the constructor refuses any other number.

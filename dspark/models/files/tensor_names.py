@@ -6,7 +6,7 @@ maps to one or more `Part`s. A *stem* is a tensor's name within its layer, witho
 
 import re
 from collections.abc import Callable, Mapping
-from dataclasses import replace
+from copy import replace
 from functools import partial
 
 import numpy as np

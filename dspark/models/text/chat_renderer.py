@@ -7,8 +7,9 @@ covered text as plain text.
 
 from collections.abc import Callable, Mapping, Sequence
 from contextvars import ContextVar
-from dataclasses import dataclass
 from typing import Any, NamedTuple
+
+from msgspec import Struct
 
 from dspark.models.text.chat_template import ChatTemplate, ChatTemplateError
 from dspark.models.text.control_text import ControlText, reveal_tags
@@ -24,8 +25,7 @@ class ChatTemplateInput(NamedTuple):
     variables: Mapping[str, Any]
 
 
-@dataclass(frozen=True, slots=True)
-class ChatRenderer:
+class ChatRenderer(Struct, frozen=True):
     """A model's chat template with its control tokens."""
 
     template: ChatTemplate | None

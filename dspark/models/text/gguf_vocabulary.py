@@ -4,9 +4,8 @@ A GGUF has no tokenizer.json, only lists of tokens, merges and scores, and the n
 *marker* is a token that structures a chat. Harmony is gpt-oss's chat format.
 """
 
-from dataclasses import dataclass, field
-
 from gguf import TokenType
+from msgspec import Struct
 from tokenizers import AddedToken, Tokenizer, models, normalizers, processors
 
 from dspark.models.config import ModelConfigError
@@ -34,8 +33,7 @@ _SOLAR_END_TOKENS = frozenset({"<|calls|>", "<|flush|>"})
 _HARMONY = frozenset({"<|start|>", "<|channel|>", "<|constrain|>", "<|message|>", "<|end|>", "<|return|>", "<|call|>"})
 
 
-@dataclass(frozen=True, slots=True)
-class GgufTokenizer:
+class GgufTokenizer(Struct, frozen=True):
     """Tokenizer metadata: vocabulary in id order, merges as "left right", token types, and the chat template."""
 
     tokens: list[str]
@@ -47,11 +45,11 @@ class GgufTokenizer:
     eos_id: int
     other_eos_ids: tuple[int, ...] = ()
     """Further tokens that end a text or a turn."""
-    other_tokens: dict[str, int] = field(default_factory=dict)
+    other_tokens: dict[str, int] = {}
     """The ids of special tokens other than BOS and EOS, by the names that chat templates use, such as `pad_token`."""
     model: str = "gpt2"
     """The algorithm. gpt2 and gemma4 have merges, and llama (SentencePiece) has scores."""
-    scores: list[float] = field(default_factory=list)
+    scores: list[float] = []
     add_bos: bool | None = None
     """Whether a text begins with BOS, or None if the file does not say."""
     add_eos: bool = False

@@ -1,14 +1,13 @@
 """The tokenized inputs of embedding models and rerankers, and the format that joins a query and a document."""
 
 from collections.abc import Sequence
-from dataclasses import dataclass
 
 import numpy as np
+from msgspec import Struct
 from numpy.typing import NDArray
 
 
-@dataclass(frozen=True, slots=True, eq=False)
-class TokenSequence:
+class TokenSequence(Struct, frozen=True, eq=False):
     """One tokenized input of an embedding model or a reranker."""
 
     ids: NDArray[np.int32]
@@ -19,8 +18,7 @@ class TokenSequence:
         return len(self.ids)
 
 
-@dataclass(frozen=True, slots=True)
-class PairFormat:
+class PairFormat(Struct, frozen=True):
     """The special tokens around a pair of texts, as in `[CLS] query [SEP] document [SEP]`."""
 
     prefix: Sequence[int]

@@ -5,9 +5,10 @@ A reranker such as Qwen3-Reranker is a language model whose score is the probabi
 """
 
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
+
+from msgspec import Struct
 
 from dspark.models.config import ModelConfigError, fields_of, read_json
 
@@ -18,15 +19,14 @@ TRANSFORMER_FILE = "sentence_bert_config.json"
 RERANKER_FILES = (LOGIT_SCORE_FILE, SETTINGS_FILE, TRANSFORMER_FILE)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Readout:
+class Readout(Struct, frozen=True, kw_only=True):
     """How a model gives scores. The defaults describe a chat model, which answers in words."""
 
     relevance_token_ids: tuple[int, int] | None = None
     """A reranker's tokens for a relevant and for an irrelevant document."""
     default_instruction: str = ""
     """A reranker's instruction for a request that gives none."""
-    template_variables: Mapping[str, Any] = field(default_factory=dict)
+    template_variables: Mapping[str, Any] = {}
     """What a reranker's chat template gets besides the messages, such as `add_generation_prompt`."""
     refusal: str | None = None
     """If dspark cannot get scores from the model, a description of it for the error message."""

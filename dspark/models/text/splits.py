@@ -3,8 +3,7 @@
 A GGUF only names its pre-tokenizer, in `tokenizer.ggml.pre`, so this module has the regular expression for each name.
 """
 
-from dataclasses import dataclass
-
+from msgspec import Struct
 from tokenizers import Regex, pre_tokenizers
 
 from dspark.models.config import ModelConfigError
@@ -27,8 +26,7 @@ def _cased_words(max_digits: int, ending: str = "") -> str:
     return rf"{words}|\p{{N}}{{1,{max_digits}}}| ?[^\s\p{{L}}\p{{N}}]+[\r\n/]*|{_SPACES}"
 
 
-@dataclass(frozen=True, slots=True)
-class PretokenizerRules:
+class PretokenizerRules(Struct, frozen=True):
     pattern: str | None = None
     """The regular expression for one piece, or None for GPT-2's."""
     single_digits: bool = False

@@ -9,7 +9,8 @@ Digests mean nothing to an operator, so the two ends also exchange model names:
 2. If the targets differ, the verifier sends an *introduction*: a second HELLO that carries its own target's name.
 """
 
-from dataclasses import dataclass, replace
+from copy import replace
+from dataclasses import dataclass
 from pathlib import PurePath
 
 from dspark_proto import Compatibility, ErrorCode

@@ -1,11 +1,11 @@
 """Decides when something that has failed is started again. It reads no clock, and starts nothing itself."""
 
 import math
-from dataclasses import dataclass
+
+from msgspec import Struct
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class RestartPolicy:
+class RestartPolicy(Struct, frozen=True, kw_only=True):
     """How soon and how often a parent restarts a child."""
 
     delays_s: tuple[float, ...]

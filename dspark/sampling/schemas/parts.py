@@ -7,24 +7,24 @@ This is the first step in compiling a schema to a grammar, and `shapes` takes th
 import json
 import math
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass, field
 from itertools import combinations
 from typing import Any
+
+from msgspec import Struct
 
 from dspark.sampling.schemas.references import REFERENCE_KEYWORDS, Path, References, dotted
 
 TYPES = ("null", "boolean", "integer", "number", "string", "array", "object")
 
 
-@dataclass(frozen=True, slots=True, eq=False)
-class SchemaConstraint:
+class SchemaConstraint(Struct, frozen=True, eq=False):
     """One constraint: either well-formed `keywords` or a union of `branches`.
 
     `path` is its place in the document, and `unenforced` lists the keywords there that the grammar will ignore.
     """
 
     path: Path
-    keywords: dict[str, Any] = field(default_factory=dict)
+    keywords: dict[str, Any] = {}
     branches: tuple[Parts, ...] | None = None
     unenforced: tuple[Path, ...] = ()
 

@@ -7,9 +7,10 @@ the string, given as `Pieces`: a sequence of literal texts and patterns.
 
 import re
 from collections.abc import Iterable
-from dataclasses import dataclass
 from functools import cache
 from typing import Any
+
+from msgspec import Struct
 
 from dspark.sampling.schemas import string_ends, terminals
 from dspark.sampling.schemas.pieces import Pieces, as_lark
@@ -23,8 +24,7 @@ _OPEN_ENDED_PATTERN = re.compile(r"[^|]*(?<!\\)(\]|\.|\\[dwsDWS])[+*]\$")
 """The patterns that end with a repeated class of characters, so that one more character can follow every match."""
 
 
-@dataclass(frozen=True, slots=True)
-class RawString:
+class RawString(Struct, frozen=True):
     """The `terminal` of a string, the (keyword, value) pairs that it enforces, and the paths of unenforced keywords."""
 
     terminal: str

@@ -4,7 +4,8 @@ A *notation* is the syntax in which a model writes a tool call's arguments. `Tag
 """
 
 import json
-from dataclasses import dataclass, replace
+from copy import replace
+from dataclasses import dataclass
 from typing import Any, Literal
 
 from dspark.sampling.schemas.tags import Tags

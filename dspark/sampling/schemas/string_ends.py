@@ -9,8 +9,9 @@ real end do the call's next tags come.
 
 import re
 from collections.abc import Sequence
-from dataclasses import dataclass
 from functools import cache
+
+from msgspec import Struct
 
 from dspark.sampling.schemas.pieces import Pieces, as_regex
 from dspark.sampling.schemas.tags import CDATA_END, Tags
@@ -25,8 +26,7 @@ _COMMON_TAG = re.compile(r'</?[a-z]+(?:>| [a-z]+=")')
 """Markup that ordinary XML and HTML files have too, such as `<param name="`. It is no evidence of a slip."""
 
 
-@dataclass(frozen=True, slots=True)
-class StringEnd:
+class StringEnd(Struct, frozen=True):
     """The markup `closing`, which ends a string if `following` comes after it.
 
     Each pattern among the pieces must also match every prefix of its matches, so that a streamed end is recognized.
@@ -117,8 +117,7 @@ class EndFinder:
         return text[: possible_end.start()], complete_end[0] if complete_end else None
 
 
-@dataclass(frozen=True, slots=True)
-class EndFinders:
+class EndFinders(Struct, frozen=True):
     """The finders of one notation: for a value from its start, for the rest of a value, and for a CDATA section."""
 
     from_start: EndFinder

@@ -8,7 +8,8 @@ comes as a graph of allowed values, from `shapes`.
 import json
 import re
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
+
+from msgspec import Struct
 
 from dspark.sampling.schemas import terminals
 from dspark.sampling.schemas.shapes import ArrayShape, ObjectShape, ScalarShape, ShapeGraph, ShapeUnion
@@ -28,8 +29,7 @@ _FIRST_CHARACTERS = {"null": "nN", "boolean": "tfTF", "number": "-0123456789", "
 _KIND_BY_PYTHON_TYPE = {type(None): "null", bool: "boolean", str: "string"}
 
 
-@dataclass(frozen=True, slots=True)
-class ElementType:
+class ElementType(Struct, frozen=True):
     """The type of a value in a notation of nested elements (see `elements`): whatever any of `nodes` allows."""
 
     shapes: ShapeGraph
@@ -58,8 +58,7 @@ class ElementType:
         return (leaf for node in self.nodes for leaf in self.shapes.leaves(node))
 
 
-@dataclass(frozen=True, slots=True)
-class ParameterKinds:
+class ParameterKinds(Struct, frozen=True):
     """The JSON types that each parameter of a function may have. `others` applies to unlisted parameters.
 
     `is_wrapped` says that the only parameter is an object that holds all arguments, as `xml_wrapping` describes.

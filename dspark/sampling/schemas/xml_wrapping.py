@@ -14,7 +14,7 @@ The grammar and the parser both follow the one decision that is made here. The p
 string's *competing* kinds are those as which the parser might misread it. A *branch* is one alternative of a union.
 """
 
-from dataclasses import replace
+from copy import replace
 from functools import lru_cache
 
 from dspark.sampling.schemas import terminals, xml_values

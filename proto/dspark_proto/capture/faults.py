@@ -12,7 +12,8 @@ only the `nth` match, `every` n-th match, or with probability `p`. Randomness co
 can be repeated. A rule that cannot apply to a frame leaves it alone, and is not counted.
 """
 
-from dataclasses import dataclass, field, replace
+from copy import replace
+from dataclasses import dataclass, field
 from enum import StrEnum
 from random import Random
 from struct import pack_into

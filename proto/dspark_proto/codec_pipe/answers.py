@@ -21,7 +21,7 @@ No request ends the process.
 """
 
 from collections.abc import Callable
-from dataclasses import replace
+from copy import replace
 from enum import Enum
 from struct import error as struct_error
 from typing import Any, Final, cast

@@ -13,7 +13,8 @@ A case gets a `VerifierHarness`, which is built in layers on the transport (`lin
 """
 
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass, replace
+from copy import replace
+from dataclasses import dataclass
 from enum import Enum
 from itertools import count
 from typing import Any

@@ -6,7 +6,8 @@ token ids, and their probabilities q. Each q is an integer *count* divided by 2^
 The record's layout repeats SPEC.md 7.5, and the rest follows `rows.ReplyLayout`.
 """
 
-from dataclasses import dataclass, replace
+from copy import replace
+from dataclasses import dataclass
 from struct import Struct
 
 from ..bodies import describe

@@ -5,7 +5,7 @@ itself; the bugs are in `mutants`. Most filters let a frame that does not decode
 """
 
 from collections.abc import Callable
-from dataclasses import replace
+from copy import replace
 from typing import Any, cast
 
 from ..bodies import describe

@@ -5,7 +5,7 @@ prefix's layout is copied from SPEC.md 4.1 and not imported, so that a mistake i
 """
 
 from collections.abc import Sequence
-from dataclasses import replace
+from copy import replace
 from struct import Struct
 from typing import Any, Final
 

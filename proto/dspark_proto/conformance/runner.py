@@ -9,7 +9,8 @@ clock, a failure that a busy machine can cause counts only if it repeats (`run_c
 
 import time
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass, field, replace
+from copy import replace
+from dataclasses import dataclass, field
 
 from ..errors import RemoteProtocolError
 from ..frame import encode_frame

@@ -5,7 +5,7 @@
 """
 
 from collections.abc import Callable
-from dataclasses import replace
+from copy import replace
 from typing import Protocol
 
 from ..facts_file import Facts

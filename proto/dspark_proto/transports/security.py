@@ -11,7 +11,8 @@ The checks run before a socket exists. Spec: SPEC.md, section "Security consider
 import secrets
 import stat
 from collections.abc import Callable
-from dataclasses import dataclass, field, replace
+from copy import replace
+from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final

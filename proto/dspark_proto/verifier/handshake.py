@@ -5,7 +5,7 @@ number. The *terms* are the limits that ACCEPT fixes. With a shared secret, it a
 accepts only an ACCEPT with a proof over this HELLO's nonce.
 """
 
-from dataclasses import replace
+from copy import replace
 from typing import Final
 
 from ..connection_state import ConnectionState

@@ -5,8 +5,10 @@ therefore held back until the model either ends its turn, or continues and there
 """
 
 import re
-from dataclasses import dataclass, replace
+from copy import replace
 from enum import Enum, auto
+
+from msgspec import Struct
 
 from dspark_spark.chat.markers import split_at_marker, to_byte_chars
 from dspark_spark.chat.tools.formats import ToolCallFormat
@@ -22,8 +24,7 @@ class _Stage(Enum):
     AFTER_CALL = auto()
 
 
-@dataclass(frozen=True, slots=True)
-class CallDetector:
+class CallDetector(Struct, frozen=True):
     """The state of the search for tool calls in reasoning. `pending` is text that cannot be classified yet.
 
     A call begins with `marker`, such as `<tool_call>`. `head` matches the call's header, which reaches from the marker

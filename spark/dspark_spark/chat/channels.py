@@ -15,10 +15,12 @@ states, since speculative decoding may reject the tokens that led to a state.
 import re
 from abc import abstractmethod
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from copy import replace
+from dataclasses import dataclass
 from functools import cached_property
 
 import numpy as np
+from msgspec import Struct
 from numpy.typing import NDArray
 
 from dspark_spark.chat.markers import split_at_marker
@@ -36,8 +38,7 @@ MESSAGE = "<|message|>"
 _SPACE_IN_HEADER = re.compile(r"(?:(?<=<\|start\|>)|(?<=<\|channel\|>)) ")
 
 
-@dataclass(frozen=True, slots=True)
-class ChannelState:
+class ChannelState(Struct, frozen=True):
     """The parser state within one message.
 
     `body_phase` is the phase of the message's text, or None within its header. `pending` is text that cannot be
@@ -247,8 +248,7 @@ class ChannelGrammar:
         return replace(self, state=state, header_state=None)
 
 
-@dataclass(frozen=True, slots=True, eq=False)
-class _OptionalToken:
+class _OptionalToken(Struct, frozen=True, eq=False):
     """The initial state `first` of a grammar, with an optional `token` before it."""
 
     token: int
@@ -270,8 +270,7 @@ class _OptionalToken:
         return self.first if token == self.token else self.first.after(token)
 
 
-@dataclass(frozen=True, slots=True, eq=False)
-class _SingleToken:
+class _SingleToken(Struct, frozen=True, eq=False):
     """The initial state `first` of a grammar, restricted to a single `token`."""
 
     token: int

@@ -8,10 +8,11 @@ frame around a structured answer. The module `reasoning` parses the text before 
 """
 
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from copy import replace
 from enum import Enum, auto
 
 import numpy as np
+from msgspec import Struct
 from numpy.typing import NDArray
 
 from dspark_spark.chat.markers import TAG, is_truncated_marker, split_at_longest_marker, split_at_marker, to_byte_chars
@@ -58,8 +59,7 @@ class _Position(Enum):
     """Reasoning has begun after the content. The APIs cannot represent that, so it is dropped."""
 
 
-@dataclass(frozen=True, slots=True)
-class ContentState:
+class ContentState(Struct, frozen=True):
     """The parser state after the reasoning and before any tool call. Its texts have one character per UTF-8 byte.
 
     `call_marker` is None if no calls are allowed, and empty if a call begins with its name. `is_structured` says that
@@ -235,8 +235,7 @@ class FramedReasoningParser(MarkerReasoningParser):
         return super().wrap_grammar(start, grammar) if isinstance(start, MarkerState) else grammar
 
 
-@dataclass(frozen=True, slots=True, eq=False)
-class _FixedTokens:
+class _FixedTokens(Struct, frozen=True, eq=False):
     """A grammar state that forces `tokens`, and then continues with the state `following`."""
 
     tokens: tuple[int, ...]
@@ -261,8 +260,7 @@ class _FixedTokens:
         return self.before(self.tokens[1:], self.following)
 
 
-@dataclass(frozen=True, slots=True, eq=False)
-class _MayClose:
+class _MayClose(Struct, frozen=True, eq=False):
     """A state of an answer's grammar, which also allows the tokens `close` wherever it allows the EOS token `end`."""
 
     answer: GrammarState

@@ -9,8 +9,10 @@ import re
 from bisect import bisect_left
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field, replace
+from copy import replace
 from typing import Any
+
+from msgspec import Struct
 
 from dspark.images.interface import PreparedImage
 from dspark.models.text.chat_template import IN_REASONING
@@ -50,8 +52,7 @@ class _TemplateRefusedError(Exception):
     """The chat template has raised an error."""
 
 
-@dataclass(frozen=True, slots=True)
-class Conversation:
+class Conversation(Struct, frozen=True):
     """The messages, tools and template options of a request, in the form that all chat APIs are converted to.
 
     A message's content has a placeholder for each of the `image_parts`. `with_images` fills in `images`, which has the
@@ -60,7 +61,7 @@ class Conversation:
 
     messages: list[PlainMessage]
     selection: ToolSelection | None
-    variables: Mapping[str, Any] = field(default_factory=dict)  # the client's `chat_template_kwargs`
+    variables: Mapping[str, Any] = {}  # the client's `chat_template_kwargs`
     param: str = "messages"  # the request field that error messages name
     add_generation_prompt: bool = True
     continues: bool = False  # whether the answer continues the last message
@@ -72,7 +73,7 @@ class Conversation:
     effort: tuple[str, str | None] = ("", None)  # the requested reasoning effort, as (field path, value)
     documents: Sequence[Document] = ()  # texts that the client has retrieved for the model
     image_parts: Sequence[ImagePart] = ()
-    images: Mapping[str, PreparedImage] = field(default_factory=dict)
+    images: Mapping[str, PreparedImage] = {}
     begun_reasoning: PlainMessage | None = None
     """A message with unfinished reasoning and the markup that opens it. Both follow the generation prompt."""
 

@@ -5,8 +5,10 @@ tool call format and rewrites requests into the shapes that the template support
 """
 
 import json
-from dataclasses import dataclass, replace
+from copy import replace
 from typing import Any
+
+from msgspec import Struct
 
 from dspark.errors import UserError
 from dspark_spark.chat.conversation import RESERVED_VARIABLES
@@ -24,8 +26,7 @@ _KWARGS_OPTION = "--default-chat-template-kwargs"
 _QUESTION = {"role": "user", "content": "hello"}
 
 
-@dataclass(frozen=True, slots=True)
-class ChatFormat:
+class ChatFormat(Struct, frozen=True):
     """A model's chat format. `reasoning_parser` is None if reasoning is not parsed. `warnings` are for the log."""
 
     adapter: TemplateAdapter

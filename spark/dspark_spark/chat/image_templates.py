@@ -6,7 +6,8 @@ then replaced by the image's tokens. Any other template gets an `ImagePlaceholde
 
 import re
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass
+
+from msgspec import Struct
 
 from dspark.models.text.control_text import any_of
 from dspark_spark.chat.message_order import SAMPLE_FUNCTION
@@ -19,8 +20,7 @@ _SAMPLE_PARTS = [{"type": "text", "text": _BEFORE}, {"type": "image"}, {"type": 
 _MARKER_IN_SAMPLE = re.compile(rf"{_BEFORE}\s*([<\[]\S+[>\]])\s*{_AFTER}")
 
 
-@dataclass(frozen=True, slots=True)
-class ImageSupport:
+class ImageSupport(Struct, frozen=True):
     """The `marker` that a template writes for an image part, and the `roles` in whose messages it does."""
 
     marker: str

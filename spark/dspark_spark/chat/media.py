@@ -6,8 +6,10 @@ An error is raised only for a part of a new message, or for too many images.
 """
 
 from collections.abc import Sequence
-from dataclasses import dataclass, field, replace
+from copy import replace
 from typing import Any
+
+from msgspec import Struct
 
 from dspark_spark.chat.image_parts import IMAGE_TYPES, ImagePart, join_parts
 from dspark_spark.requests import preparation
@@ -49,17 +51,16 @@ def find_new_messages(roles: Sequence[str | None], *, continues: bool = False) -
     return indices
 
 
-@dataclass(frozen=True, slots=True)
-class MediaReader:
+class MediaReader(Struct, frozen=True):
     """Reads the parts of one request that are not text, and collects its `images`.
 
     `image_refusal` says why the server takes no images, and is None if it does. `ignored_fields` receives the paths of
     the parts that the model does not get. `is_new` says that the user can still correct the message that is being read.
     """
 
-    ignored_fields: list[str] = field(default_factory=list)
+    ignored_fields: list[str] = []
     image_refusal: str | None = ONLY_TEXT_MODEL
-    images: list[ImagePart] = field(default_factory=list)
+    images: list[ImagePart] = []
     is_new: bool = False
 
     def for_message(self, *, is_new: bool) -> MediaReader:

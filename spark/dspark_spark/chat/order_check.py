@@ -11,7 +11,7 @@ a numbered label in place of each text. Its cost grows with the number of messag
 import json
 import re
 from collections.abc import Iterator, Mapping
-from dataclasses import replace
+from copy import replace
 from functools import cache
 from itertools import count
 from typing import Any

@@ -5,8 +5,9 @@ The model's reasoning parser first cuts the text into *spans*, each with a `Phas
 """
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field
 from typing import NamedTuple
+
+from msgspec import Struct
 
 from dspark_spark.chat.markers import from_byte_chars, split_at_marker, to_byte_chars
 from dspark_spark.chat.reasoning import ANSWER, MarkerState, ParserState, Phase, RequestReasoning, Spans
@@ -26,14 +27,13 @@ class ParsedDelta(NamedTuple):
     pieces: list[ToolCallDelta]
 
 
-@dataclass(frozen=True, slots=True)
-class OutputSpec:
+class OutputSpec(Struct, frozen=True):
     """The description of how one request's output is parsed."""
 
     calls: ToolCallFormat | None = None  # None if no tool calls are allowed
     selection: ToolSelection | None = None
     reasoning: RequestReasoning | None = None  # None if reasoning is not parsed
-    kinds: Mapping[str, xml_values.ParameterKinds] = field(default_factory=dict)
+    kinds: Mapping[str, xml_values.ParameterKinds] = {}
     """The JSON types of each function's parameters, for XML-like arguments, whose text does not show them."""
     budget: ReasoningBudget | None = None
     """The reasoning budget, if the answer is free text. Once it ends the reasoning, stray markers are dropped."""

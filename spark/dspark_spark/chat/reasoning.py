@@ -13,13 +13,15 @@ decoding may reject tokens.
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from copy import replace
+from dataclasses import dataclass
 from enum import Enum, auto
 from functools import cached_property
 from itertools import chain, takewhile
 from typing import Protocol
 
 import numpy as np
+from msgspec import Struct
 from numpy.typing import NDArray
 
 from dspark.sampling.schemas.pieces import split_by_tokens
@@ -35,8 +37,7 @@ _BEFORE_FORCED_CLOSE = "\n"
 _TAIL_TOKENS = 16
 
 
-@dataclass(frozen=True, slots=True)
-class ReasoningMarkers:
+class ReasoningMarkers(Struct, frozen=True):
     """The markers around reasoning, such as `<think>` and `</think>`."""
 
     opening: str
@@ -102,8 +103,7 @@ class ParserState(Protocol):
         ...
 
 
-@dataclass(frozen=True, slots=True)
-class MarkerState:
+class MarkerState(Struct, frozen=True):
     """The parser state for reasoning between two markers.
 
     `pending` is text that may be the beginning of a marker. `breaks` counts the line breaks since the closing marker.
@@ -560,8 +560,7 @@ def advance_grammar(grammar: GrammarState | None, tokens: Iterable[int]) -> Gram
     return None
 
 
-@dataclass(frozen=True, slots=True)
-class RequestReasoning:
+class RequestReasoning(Struct, frozen=True):
     """The reasoning parser of one request, with the state in which its output begins."""
 
     parser: ReasoningParser

@@ -8,7 +8,9 @@ mask. Both are immutable states, since speculative decoding may reject the token
 
 import math
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from copy import replace
+
+from msgspec import Struct
 
 from dspark_spark.chat.content_frames import ContentState
 from dspark_spark.chat.markers import split_at_marker, to_byte_chars
@@ -45,8 +47,7 @@ def make_reasoning_budget(
     return ReasoningBudget(reasoning.parser, reasoning.start, limit, must_call, names, ignore_eos)
 
 
-@dataclass(frozen=True, slots=True)
-class ReasoningBudget:
+class ReasoningBudget(Struct, frozen=True):
     """The state of a reasoning budget, which implements `TokenForcer`.
 
     `tokens_left` counts the reasoning tokens that are still allowed, without markers. It may be infinite, and becomes 0
@@ -108,8 +109,7 @@ class ReasoningBudget:
         return self.parser.tokens_to_answer(self.state, token, self.must_call, self.names) if self.cut_short else ()
 
 
-@dataclass(frozen=True, slots=True)
-class EmptyAnswerBan:
+class EmptyAnswerBan(Struct, frozen=True):
     """Bans EOS and the reasoning markers until the answer has begun. It implements `TokenBan`.
 
     `others` are the request's other bans. A ban slows sampling down, so this ban is added only when it is needed.
@@ -147,8 +147,7 @@ def make_reopening_ban(
     return ReopeningBan(budget.parser, budget, tuple(map(to_byte_chars, call_markers)))
 
 
-@dataclass(frozen=True, slots=True)
-class ReopeningBan:
+class ReopeningBan(Struct, frozen=True):
     """Bans the opening marker once the budget has closed the reasoning. It implements `TokenBan`.
 
     Forcing another token in the marker's place would not do, because the model would try again after it. Under a ban it

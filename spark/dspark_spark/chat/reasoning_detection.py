@@ -8,7 +8,7 @@ the content. `switches` are the template's variables that turn reasoning on and 
 """
 
 from collections.abc import Mapping
-from dataclasses import replace
+from copy import replace
 
 from dspark_spark.chat.channels import ChannelReasoningParser
 from dspark_spark.chat.content_frames import FramedReasoningParser

@@ -7,9 +7,10 @@ that the template knows.
 
 import re
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field
 from functools import cache
 from typing import Any
+
+from msgspec import Struct
 
 SWITCHES = ("enable_thinking", "thinking")
 OTHER_SWITCHES: dict[str, str | int | bool] = {"thinking_mode": "disabled", "thinking_budget": 0, "reasoning": False}
@@ -23,16 +24,15 @@ _UNKNOWN_LEVEL = "sample_degree"
 _TAIL_CHARS = 16
 
 
-@dataclass(frozen=True, slots=True)
-class ReasoningSwitches:
+class ReasoningSwitches(Struct, frozen=True):
     """The reasoning variables of one chat template. `defaults` are all of the server's default variables."""
 
     names: tuple[str, ...] = SWITCHES[:1]  # the variables that turn reasoning on and off
     effort_name: str = _EFFORT_NAMES[0]  # the variable that takes the effort
-    efforts: Mapping[str, str] = field(default_factory=dict)  # the template's value for each effort level of the APIs
-    defaults: Mapping[str, Any] = field(default_factory=dict)
+    efforts: Mapping[str, str] = {}  # the template's value for each effort level of the APIs
+    defaults: Mapping[str, Any] = {}
     budget: int = -1  # the server's default reasoning budget in tokens: -1 is unlimited, and 0 turns reasoning off
-    off_variables: Mapping[str, Any] = field(default_factory=dict)  # turn reasoning off if there is no usual switch
+    off_variables: Mapping[str, Any] = {}  # turn reasoning off if there is no usual switch
     needs_effort: bool = False  # whether the template reasons only if it gets an effort
 
     @property

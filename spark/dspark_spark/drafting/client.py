@@ -16,10 +16,10 @@ not thread-safe, and its owner calls `link.pump()` in every step and while it is
 """
 
 from collections.abc import Hashable, Iterable, Sequence
-from dataclasses import dataclass
 from typing import NamedTuple
 
 import numpy as np
+from msgspec import Struct
 
 from dspark.drafters.draft_window import positions_read, window_of
 from dspark.models.segments import FINAL_NORM, Taps
@@ -49,8 +49,7 @@ class Ask(NamedTuple):
     round: int | None = None
 
 
-@dataclass(slots=True)
-class PendingRound:
+class PendingRound(Struct):
     """A drafting round in flight. By slot, `asked` holds the requests sent, and `reasons` why others were not sent."""
 
     asked: dict[int, DraftRequest]

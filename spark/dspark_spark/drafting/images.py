@@ -15,15 +15,15 @@ then begins at a later position, so that the answer's positions equal the target
 import hashlib
 from bisect import bisect_left
 from collections.abc import Collection, Hashable, Iterable, MutableSequence, Sequence
-from dataclasses import dataclass
 from typing import Any
+
+from msgspec import Struct
 
 IDENTIFYING_TOKENS = 8
 """The number of an image's first tokens whose ids identify it. They hold 120 bits with a vocabulary of 32,768."""
 
 
-@dataclass(frozen=True, slots=True)
-class ImageSalt:
+class ImageSalt(Struct, frozen=True):
     """The salt of a prompt with images. `base` is the salt that the prompt would have without them."""
 
     base: Hashable

@@ -30,9 +30,9 @@ Three limits decide where the needed positions begin:
 import logging
 from collections import Counter
 from collections.abc import Hashable, Sequence
-from dataclasses import dataclass
 
 import numpy as np
+from msgspec import Struct
 
 from dspark.drafters.draft_window import SlidingDraftWindow
 from dspark.models.segments import Taps
@@ -45,8 +45,7 @@ from dspark_spark.drafting.tap_store import BLOCK, PagedTaps, TapStore
 logger = logging.getLogger(__name__)
 
 
-@dataclass(slots=True)
-class _Context:
+class _Context(Struct):
     """The state of one running request that its lease does not have."""
 
     lease: DraftLease

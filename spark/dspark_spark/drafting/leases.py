@@ -11,8 +11,11 @@ again before it asks for drafts.
 
 from array import array
 from collections.abc import Sequence
-from dataclasses import dataclass, field, replace
+from copy import replace
+from dataclasses import dataclass
 from typing import Literal, Protocol
+
+from msgspec import Struct
 
 from dspark.models.segments import Taps
 from dspark_proto import EMPTY_DIGEST, Lane, ProposalReady
@@ -185,8 +188,7 @@ class DraftLease:
         return int(NS_PER_S * length_factor * min(LOSS_PAUSE_MAX_S, LOSS_PAUSE_S * (2**doublings - 1)))
 
 
-@dataclass(frozen=True, slots=True)
-class DraftRequest:
+class DraftRequest(Struct, frozen=True):
     """What one STEP asks: draft `depth` tokens after `anchor_token`, which sits at `anchor_position`.
 
     `accepted_count` counts the previous round's committed drafts, and is None if that round had no proposal.
@@ -202,13 +204,12 @@ class DraftRequest:
     commit_token: int
 
 
-@dataclass(slots=True, eq=False)
-class DraftRound:
+class DraftRound(Struct, eq=False):
     """A round in flight: its deadline on the monotonic clock, the slots still awaited, and the proposals by slot."""
 
     until_ns: int
     waiting: set[int]
-    ready: dict[int, ProposalReady] = field(default_factory=dict)
+    ready: dict[int, ProposalReady] = {}
 
 
 @dataclass(frozen=True, slots=True)

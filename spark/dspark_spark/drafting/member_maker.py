@@ -7,10 +7,11 @@ runs. No member is made for a checkpoint that does not fit.
 
 import secrets
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from typing import Any, Protocol, runtime_checkable
+
+from msgspec import Struct
 
 from dspark.drafters.kind import DrafterSpec
 from dspark.drafters.register import kind_of
@@ -47,8 +48,7 @@ class InProcessDrafter(Protocol):
         """
 
 
-@dataclass(frozen=True, slots=True)
-class MemberMaker:
+class MemberMaker(Struct, frozen=True):
     """Creates pool members from shared settings. `slots` is the engine's count, and `deadline_ms` limits a round."""
 
     source: TargetOutline  # the target model

@@ -7,7 +7,8 @@ message, and is *late* if it misses its deadline. The pool's *choice* picks loca
 
 import time
 from collections.abc import Callable
-from dataclasses import dataclass
+
+from msgspec import Struct
 
 from dspark.process.access.refusals import ModelNames
 from dspark_proto import HelloParameters
@@ -22,8 +23,7 @@ BACKOFF_S = 1.0
 BACKOFF_MAX_S = 5.0
 
 
-@dataclass(frozen=True, slots=True)
-class PoolMember:
+class PoolMember(Struct, frozen=True):
     """A worker that the pool should use, and how to reach it.
 
     `address` names it, also in metrics. `parameters` is the HELLO for the checkpoint that it serves, and `drafter`
@@ -62,8 +62,7 @@ class PoolMember:
         return link
 
 
-@dataclass(slots=True, eq=False)
-class PoolWorker:
+class PoolWorker(Struct, eq=False):
     """A member with its link and health.
 
     A `leaving` worker is no longer a member, and is removed when its rounds are over. `is_used` is False if the pool's
@@ -109,8 +108,7 @@ class PoolWorker:
         return self.link.health.status(self.state(now), self.link.lease_count, self.link.last_error)
 
 
-@dataclass(slots=True, eq=False)
-class WorkerAssignment:
+class WorkerAssignment(Struct, eq=False):
     """The assignment of a request to a worker."""
 
     lease: DraftLease

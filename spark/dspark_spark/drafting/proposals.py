@@ -7,9 +7,9 @@ row covers the whole vocabulary. The *anchor* is the last committed token, after
 """
 
 from collections.abc import Sequence
-from dataclasses import dataclass
 
 import numpy as np
+from msgspec import Struct
 
 from dspark.sampling.audit import AuditPlan, AuditReport, audit_rows
 from dspark.sampling.dense import validate_dense_reply
@@ -22,8 +22,7 @@ _IDS_DTYPE = np.dtype("<i4")
 _Q_DTYPE = np.dtype("<f4")
 
 
-@dataclass(frozen=True, slots=True)
-class Proposal:
+class Proposal(Struct, frozen=True):
     """Draft tokens, as target ids, and the distribution that each was drawn from.
 
     `confidences` are the drafter's estimates in [0, 1], made before each draw, or 1 where it has none. `from_lookup`
@@ -40,8 +39,7 @@ class Proposal:
         return Proposal(self.tokens[:depth], self.rows[:depth], self.confidences[:depth], self.from_lookup)
 
 
-@dataclass(frozen=True, slots=True)
-class RowTable:
+class RowTable(Struct, frozen=True):
     """The sparse draft distributions of several replies, concatenated as they arrived.
 
     `starts` maps each slot to its first row. `tokens` and `entries` have the shape [rows], and `ids` and `q` [rows,

@@ -9,7 +9,8 @@ A drafter that stops early pads its reply with *fillers*, which have the confide
 
 import secrets
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+
+from msgspec import Struct
 
 from dspark.sampling.audit import AuditPlan, validate_and_audit_all
 from dspark.sampling.dyadic import OneHotRows, RowError
@@ -20,19 +21,18 @@ from dspark_spark.drafting.proposals import Proposal, RowTable, audit_proposal, 
 from dspark_spark.drafting.source import DraftSource
 
 
-@dataclass(slots=True)
-class RoundProposals:
+class RoundProposals(Struct):
     """The valid proposals of a round by slot, the audit's counts, and the slowest worker's time.
 
     `confidences` holds each proposal's confidences as they arrived, in units of 2^-24 and including the padding.
     """
 
-    proposals: dict[int, Proposal] = field(default_factory=dict)
+    proposals: dict[int, Proposal] = {}
     audits_passed: int = 0
     audits_failed: int = 0
     drafter_s: float = 0.0
-    tables: list[RowTable] = field(default_factory=list)
-    confidences: dict[int, Sequence[int]] = field(default_factory=dict)
+    tables: list[RowTable] = []
+    confidences: dict[int, Sequence[int]] = {}
 
 
 class ReplyReader:

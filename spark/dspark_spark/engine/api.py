@@ -10,6 +10,8 @@ from dataclasses import dataclass, field
 from enum import Enum, auto
 from typing import Protocol
 
+from msgspec import Struct
+
 from dspark.images.interface import PromptImage
 from dspark.sampling.dry import MAX_TAIL_TOKENS as MAX_TAIL_TOKENS
 from dspark.sampling.dry import Breakers as Breakers
@@ -150,8 +152,7 @@ class GenerateRequest:
     """A function that an `AsyncEngine` calls in the caller's event loop with each new state."""
 
 
-@dataclass(frozen=True, slots=True)
-class SpeculationStats:
+class SpeculationStats(Struct, frozen=True):
     """What speculation did for one request: drafted = verified + discarded (late, corrupt, stale) + cut early."""
 
     lane: str = "none"
@@ -174,8 +175,7 @@ class SpeculationStats:
 NO_STATS = SpeculationStats()
 
 
-@dataclass(frozen=True, slots=True)
-class Delta:
+class Delta(Struct, frozen=True):
     """The new text and tokens of one request."""
 
     text: str = ""

@@ -5,7 +5,7 @@ A prefix cache hit computes no taps, so taps are cached for as many tokens as KV
 of the prefix cache that holds offloaded prefixes.
 """
 
-from dataclasses import replace
+from copy import replace
 
 from dspark.drafters.draft_window import max_cached_taps
 from dspark.models.description import ModelDescription

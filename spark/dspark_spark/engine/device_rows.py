@@ -10,7 +10,8 @@ monotonic, so if a top-k token wins in that row, it also wins in the true row. O
 import math
 from collections import abc
 from contextlib import suppress
-from dataclasses import dataclass, field, replace
+from copy import replace
+from dataclasses import dataclass, field
 from typing import cast
 
 import numpy as np

@@ -16,9 +16,9 @@ import time
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future
-from dataclasses import dataclass, field
 
 import numpy as np
+from msgspec import Struct
 from numpy.typing import NDArray
 
 from dspark.errors import HungError
@@ -42,8 +42,7 @@ class EmbeddingError(RuntimeError):
     """The engine has failed on a request. The text is meant for the client."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Embedder:
+class Embedder(Struct, frozen=True, kw_only=True):
     """A loaded embedding model, or a cross-encoder, whose vectors have its logit as their only value."""
 
     embed: Callable[[Sequence[TokenSequence]], Vectors]
@@ -60,13 +59,12 @@ class Embedder:
     """How a cross-encoder reads a query and a document. It is None for an embedding model."""
 
 
-@dataclass(slots=True, eq=False)
-class _Job:
+class _Job(Struct, eq=False):
     """The inputs of one request, and their vectors so far."""
 
     inputs: Sequence[TokenSequence]
     result: asyncio.Future[Vectors]
-    vectors: list[Vectors] = field(default_factory=list)
+    vectors: list[Vectors] = []
     scheduled_count: int = 0
 
 

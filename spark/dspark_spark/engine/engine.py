@@ -36,7 +36,7 @@ import logging
 import math
 from collections import deque
 from collections.abc import Callable, Iterable
-from dataclasses import replace
+from copy import replace
 from typing import cast
 
 from dspark.errors import GroupBrokenError

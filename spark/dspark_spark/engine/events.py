@@ -5,9 +5,10 @@ The engine is a state machine that never waits. Its caller runs one stage at a t
 """
 
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass, field
 from enum import IntEnum, auto
 from typing import NamedTuple
+
+from msgspec import Struct
 
 from dspark_spark.drafting.leases import DraftRound
 from dspark_spark.engine.api import Delta, GenerateRequest
@@ -46,13 +47,12 @@ class CancelRequest(NamedTuple):
 Event = SubmitRequest | CancelRequest
 
 
-@dataclass(slots=True)
-class StageOutput:
+class StageOutput(Struct):
     """What the engine's caller has to do after a stage."""
 
     stage: StepStage = StepStage.ADMIT
     """The stage that runs next."""
-    outbox: list[tuple[Sink, Delta | Callable[[], Delta]]] = field(default_factory=list)
+    outbox: list[tuple[Sink, Delta | Callable[[], Delta]]] = []
     """The deltas to deliver, or functions that make them. Read them through `deltas`."""
     awaited: Iterable[DraftRound] = ()
     """The requests to draft workers that must be answered or given up before the next stage runs."""

@@ -16,10 +16,11 @@ Invariants:
 import logging
 from collections.abc import Callable, Iterable
 from concurrent.futures import CancelledError, Future
-from dataclasses import dataclass, replace
+from copy import replace
 from typing import NamedTuple
 
 import numpy as np
+from msgspec import Struct
 
 from dspark.images.interface import Embeddings, EncoderError, ImageError, PreparedImage
 from dspark.models.description import ModelDescription
@@ -46,8 +47,7 @@ class _Demand(NamedTuple):
     """Whether the request's next prefill chunk may need it. Otherwise it is encoded in advance."""
 
 
-@dataclass(slots=True)
-class _Encoding:
+class _Encoding(Struct):
     """The embeddings of one image, which may still be in progress."""
 
     future: Future[list[Embeddings]]

@@ -6,7 +6,10 @@ that is preempted begins another one when it resumes. Tokens that a grammar has 
 
 import logging
 from collections.abc import Mapping
-from dataclasses import asdict, dataclass, replace
+from copy import replace
+from dataclasses import asdict
+
+from msgspec import Struct
 
 from dspark.process.output import logs
 from dspark_spark.engine.api import Delta
@@ -25,8 +28,7 @@ MIN_LOGGED_TOKENS = 512
 """The fewest uncached tokens of a prefill that is logged. On a busy server, even a short one can take seconds."""
 
 
-@dataclass(slots=True)
-class _Prefill:
+class _Prefill(Struct):
     progress: PrefillProgress
     started_s: float
     next_log_s: float

@@ -8,15 +8,15 @@ import asyncio
 import contextlib
 import time
 from collections.abc import Callable
-from dataclasses import dataclass
+
+from msgspec import Struct
 
 from dspark_spark.engine.api import GenerateRequest, QueueState
 from dspark_spark.engine.scheduler import Scheduler
 from dspark_spark.monitoring.metrics import ServerMetrics
 
 
-@dataclass(slots=True)
-class _QueuedRequest:
+class _QueuedRequest(Struct):
     submitted_s: float
     loop: asyncio.AbstractEventLoop
     on_state: Callable[[QueueState], None] | None

@@ -6,7 +6,8 @@ A request's *anchor* is its last committed token, and a *round* verifies the dra
 import hashlib
 import secrets
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass, field, replace
+from copy import replace
+from dataclasses import dataclass, field
 
 from dspark.models.segments import ImageSpan, Taps
 from dspark.sampling.logit_edits import EditState, LogitEdits, first_state, with_token_ban

@@ -1,6 +1,6 @@
 """The settings of the engine."""
 
-from dataclasses import dataclass
+from msgspec import Struct
 
 from dspark.errors import UserError
 from dspark.models.saved import TRANSFER_BLOCK
@@ -8,8 +8,7 @@ from dspark.startup.cache_limits import NO_LIMITS, CacheLimits
 from dspark_spark.engine.image_embeddings import EMBEDDING_BUDGET_BYTES
 
 
-@dataclass(frozen=True, slots=True)
-class EngineSettings:
+class EngineSettings(Struct, frozen=True):
     """The sizes and policies of the engine. Lengths are in tokens, and the defaults are those of `dspark serve`."""
 
     slots: int = 8

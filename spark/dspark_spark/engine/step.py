@@ -9,10 +9,10 @@ each phase of the step, by name. The stages' names are in capitals.
 
 from collections import Counter, abc
 from collections.abc import Mapping
-from dataclasses import dataclass, field
 from typing import cast
 
 import numpy as np
+from msgspec import Struct
 
 from dspark.models.segments import DeviceLogits, ForwardResult, Logits, Taps
 from dspark.sampling.grammar import GrammarError
@@ -39,8 +39,7 @@ DRAFTING_LAPS = ("send", "drafter", "link", "validate")
 """The laps of the stopwatch that together make the wait for drafts."""
 
 
-@dataclass(slots=True)
-class PendingCommit:
+class PendingCommit(Struct):
     """What a step is about to commit for one request: the first `accepted` drafts of its proposal, and then `token`."""
 
     sequence: Sequence
@@ -62,8 +61,7 @@ class PendingCommit:
     """The worker that was asked for this round, even if it sent no proposal."""
 
 
-@dataclass(slots=True)
-class EngineStep:
+class EngineStep(Struct):
     """The state of one engine step, which has one forward pass of the target."""
 
     batch: ForwardBatch
@@ -76,9 +74,9 @@ class EngineStep:
     max_drafted_depth: int = 0
     result: ForwardResult | None = None
     """The output of the forward pass, which VERIFY sets."""
-    outcomes: list[PendingCommit] = field(default_factory=list)
+    outcomes: list[PendingCommit] = []
     """The outcome of each request that samples, which JUDGE sets."""
-    verdicts: dict[int, RoundVerdict | None] = field(default_factory=dict)
+    verdicts: dict[int, RoundVerdict | None] = {}
     """The verdicts that were reached on a GPU or on the ranks, by slot."""
 
     def awaited(self) -> list[DraftRound]:

@@ -8,8 +8,7 @@ Invariants:
 - Bodies with large files cannot use the whole budget, so text still fits beside them. A small body is never refused.
 """
 
-from dataclasses import dataclass
-
+from msgspec import Struct
 from starlette.datastructures import Headers
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
@@ -23,8 +22,7 @@ SMALL_BODY_BYTES = 256 * 1024
 _SHARE_KEY = "dspark.body_share"
 
 
-@dataclass(slots=True)
-class _Budget:
+class _Budget(Struct):
     settings: EndpointSettings
     used_bytes: int = 0
 

@@ -8,7 +8,9 @@ a grammar cannot enforce. `shown_tokens` are the special tokens that the detoken
 
 import asyncio
 from collections.abc import Awaitable, Sequence
-from dataclasses import dataclass, field, replace
+from copy import replace
+
+from msgspec import Struct, field
 
 from dspark_spark.chat.channels import ChannelReasoningParser, message_grammar
 from dspark_spark.chat.conversation import Conversation
@@ -33,8 +35,7 @@ _MAX_TOOLS_COMPILED_EARLY = 512
 """More tools take many seconds to compile, and are likely to overflow the context. So their prompt is checked first."""
 
 
-@dataclass(frozen=True, slots=True)
-class ChatJob:
+class ChatJob(Struct, frozen=True):
     """The engine's work for a request, how its output is parsed, and the request fields that have no effect."""
 
     prompts: Sequence[TokenizedPrompt]
@@ -45,8 +46,7 @@ class ChatJob:
     """The schemas that the grammar does not enforce in full."""
 
 
-@dataclass(frozen=True, slots=True)
-class ChatJobs:
+class ChatJobs(Struct, frozen=True):
     """Builds the jobs of one model. `reasoning_parser` is None if reasoning is not parsed."""
 
     engine: GrammarEngine

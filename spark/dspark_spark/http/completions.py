@@ -12,9 +12,10 @@ import asyncio
 import time
 import uuid
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from copy import replace
 from datetime import datetime
 
+from msgspec import Struct, field
 from starlette.requests import Request
 from starlette.responses import Response
 
@@ -70,8 +71,7 @@ def _ignore_truncation_side(job: ChatJob, fields: GenerationFields) -> ChatJob:
     return replace(job, ignored_fields=[*job.ignored_fields, "truncation_side"]) if fields.truncation_side else job
 
 
-@dataclass(frozen=True, slots=True)
-class CompletionRoutes:
+class CompletionRoutes(Struct, frozen=True):
     """The generating routes of one engine.
 
     `depth` is its `num_speculative_tokens`. `reasoning_parser` is None if reasoning is not parsed.

@@ -9,7 +9,6 @@ import logging
 import math
 import ssl
 from contextlib import suppress
-from dataclasses import dataclass, field
 from http import HTTPStatus
 from typing import Any
 
@@ -44,8 +43,7 @@ def choose_max_connections(max_requests: int = 0, files_per_connection: int = 1)
     return min(wanted_connections, max_open_files * 3 // 4 // files_per_connection)
 
 
-@dataclass(frozen=True, slots=True)
-class ConnectionLimits:
+class ConnectionLimits(msgspec.Struct, frozen=True):
     """The limits on HTTP connections.
 
     `client_timeout_s` is the time that a client has to send a whole request, and to resume reading once the socket's
@@ -54,7 +52,7 @@ class ConnectionLimits:
 
     client_timeout_s: float = 60.0
     max_head_bytes: int = 64 * 1024
-    max_connections: int = field(default_factory=choose_max_connections)
+    max_connections: int = msgspec.field(default_factory=choose_max_connections)
     linger_s: float = 0.0
 
 

@@ -13,7 +13,7 @@ import asyncio
 import logging
 import time
 from collections.abc import AsyncGenerator, AsyncIterator, Collection, Iterator, Sequence
-from dataclasses import replace
+from copy import replace
 from itertools import chain
 
 from dspark_spark.chat.reasoning import ReasoningTokenCounter, RequestReasoning

@@ -12,7 +12,7 @@ Invariants:
 
 import asyncio
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import replace
+from copy import replace
 
 from starlette.requests import Request
 

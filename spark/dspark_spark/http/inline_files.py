@@ -7,8 +7,9 @@ Only the code that reads images resolves references, so no other field of a requ
 import re
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
-from dataclasses import dataclass, field
 from typing import Any
+
+from msgspec import Struct
 
 from dspark.images.formats import BASE64_SIGNATURE
 from dspark_spark.http.unpacking import json_object, path_of, too_large
@@ -28,13 +29,12 @@ _MAX_PATH_CHARACTERS = 200
 _Location = tuple[str | int, ...]
 
 
-@dataclass(frozen=True, slots=True)
-class InlineFiles:
+class InlineFiles(Struct, frozen=True):
     """The files that were left out of a parsed body."""
 
-    strings: dict[str, memoryview] = field(default_factory=dict)
+    strings: dict[str, memoryview] = {}
     """The JSON string of each file, with its quotes, by its reference."""
-    paths: list[str] = field(default_factory=list)
+    paths: list[str] = []
     """The path of each reference in the request, such as `messages[0].content[1].image_url.url`."""
 
     def release(self) -> None:

@@ -19,7 +19,7 @@ Invariants:
 import hashlib
 import hmac
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import replace
+from copy import replace
 from datetime import datetime
 
 import msgspec

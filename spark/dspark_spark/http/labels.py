@@ -15,10 +15,12 @@ import itertools
 import math
 import uuid
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field, replace
+from copy import replace
+from dataclasses import dataclass
 from datetime import datetime
 from functools import cached_property
 
+from msgspec import Struct
 from starlette.requests import Request
 
 from dspark.models.text import chat_template
@@ -49,19 +51,17 @@ ANSWER_PREFIX = "Answer:"
 """The text with which the server begins the model's answer, so that the next token is a label."""
 
 
-@dataclass(frozen=True, slots=True)
-class LabelledPrompt:
+class LabelledPrompt(Struct, frozen=True):
     """A prompt that fits the context, and for each label the tokens that spell it, such as those of "A" and " A"."""
 
     prompt: TokenizedPrompt
     label_token_ids: Sequence[Ids]
 
 
-@dataclass(slots=True)
-class LabelReadings:
+class LabelReadings(Struct):
     """The probabilities of each prompt's labels, and the token counts of all prompts."""
 
-    probabilities: list[list[float]] = field(default_factory=list)
+    probabilities: list[list[float]] = []
     prompt_tokens: int = 0
     cached_tokens: int = 0
 

@@ -8,7 +8,8 @@ import codecs
 import math
 from collections import deque
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+
+from msgspec import Struct
 
 from dspark_spark.engine.api import TokenLogprob
 from dspark_spark.http.chunks import PromptLogprobs, RankedLogprob, TextLogprobs, TokenEntry, TopEntry
@@ -64,8 +65,7 @@ class LogprobBuffer:
         return taken
 
 
-@dataclass(frozen=True, slots=True)
-class LogprobFormatter:
+class LogprobFormatter(Struct, frozen=True):
     """Formats logprobs for each route. With `as_ids`, tokens are named like "token_id:7", which is unambiguous."""
 
     tokenizer: ServingTokenizer

@@ -2,7 +2,6 @@
 
 import asyncio
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Any
 
@@ -52,14 +51,13 @@ class UnloadRequest(BaseModel):
     model: str
 
 
-@dataclass(frozen=True, slots=True)
-class _RouteSchema:
+class _RouteSchema(msgspec.Struct, frozen=True):
     """A route's answer type, its request model, an example request, and the fields that it refuses."""
 
     answer: object
     request: type[BaseModel] | None = None
-    example: Mapping[str, object] = field(default_factory=dict)
-    refused: Mapping[str, refusals.Neutral] = field(default_factory=dict)
+    example: Mapping[str, object] = {}
+    refused: Mapping[str, refusals.Neutral] = {}
 
 
 _ROUTE_SCHEMAS = {

@@ -6,7 +6,8 @@ and its answer includes the properties that the chat client needs.
 """
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+
+from msgspec import Struct
 
 from dspark_spark.chat.conversation import Conversation
 from dspark_spark.chat.documents import write_documents
@@ -23,8 +24,7 @@ BASE_MODEL_DEFAULT_TOKENS = 256
 """The default `max_tokens` for a base model, which seldom ends a text by itself."""
 
 
-@dataclass(frozen=True, slots=True)
-class OwnChat:
+class OwnChat(Struct, frozen=True):
     """Completes a request from dspark's own chat clients. A base model is a model without a chat template."""
 
     advice: ChatAdvice

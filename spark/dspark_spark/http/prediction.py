@@ -1,6 +1,6 @@
 """Supports OpenAI's Predicted Outputs: tokenizes the text that a client expects, for the engine's prompt lookup."""
 
-from dataclasses import replace
+from copy import replace
 
 from dspark_spark.chat.messages import only_text
 from dspark_spark.engine.api import GenerateRequest

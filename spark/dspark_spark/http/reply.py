@@ -9,9 +9,8 @@ import hashlib
 from abc import ABC, abstractmethod
 from collections import defaultdict
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
 
-from msgspec import UNSET, UnsetType
+from msgspec import UNSET, Struct, UnsetType
 
 from dspark_spark.chat.messages import custom_input
 from dspark_spark.chat.output_parser import OutputParser, OutputSpec
@@ -32,8 +31,7 @@ from dspark_spark.requests.schema import ChatRequest, CompletionRequest
 from dspark_spark.requests.tokenizer import decode_with_special
 
 
-@dataclass(frozen=True, slots=True)
-class ReplyHead:
+class ReplyHead(Struct, frozen=True):
     """The values that all chunks of a response share. `depth` is the server's `num_speculative_tokens`."""
 
     id: str

@@ -10,19 +10,20 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from msgspec import Struct
+
 from dspark.models.text.readout import CHAT_READOUT, Readout
 from dspark_spark.requests.defaults import SamplingDefaults
 
 
-@dataclass(frozen=True, slots=True)
-class ChatAdvice:
+class ChatAdvice(Struct, frozen=True):
     """The model's recommended settings, which dspark's terminal chat and web page use."""
 
-    sampling: dict[str, float] = field(default_factory=dict)
+    sampling: dict[str, float] = {}
     """The request fields to send unless the client's user has chosen how to sample."""
     note: str | None = None
     """A line about the model, to be shown once."""
-    sampling_by_reasoning: dict[str, dict[str, float]] = field(default_factory=dict)
+    sampling_by_reasoning: dict[str, dict[str, float]] = {}
     """The replacement for `sampling` if a request switches reasoning "on" or "off". It may be empty."""
 
 

@@ -4,7 +4,7 @@ import json
 import logging
 import threading
 from collections.abc import Callable
-from dataclasses import replace
+from copy import replace
 
 from dspark.process.output import logs
 from dspark_spark.chat.conversation import Conversation

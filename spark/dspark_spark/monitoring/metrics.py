@@ -9,9 +9,9 @@ The series of every draft position exists from the start, so that a drafter that
 import collections
 import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
 from typing import NamedTuple, get_args
 
+from msgspec import Struct, field
 from prometheus_client import (
     CollectorRegistry,
     Counter,
@@ -69,8 +69,7 @@ class PrefixCounts(NamedTuple):
     """The tokens that came from disk. Unlike the other totals, it restarts at 0 when the target is reloaded."""
 
 
-@dataclass(slots=True)
-class RoundRecord:
+class RoundRecord(Struct):
     """The counts of one engine step, summed over its requests. Drafted tokens are verified, discarded, or cut early.
 
     A *proposal* is the draft tokens of one request in one round. Each one asked for is either verified or discarded.
@@ -80,7 +79,7 @@ class RoundRecord:
     """The proposals that were verified or discarded. `drafted_tokens` counts their tokens."""
     drafted_tokens: int = 0
     verified_tokens: int = 0
-    accepted_per_position: list[int] = field(default_factory=list)
+    accepted_per_position: list[int] = []
     """The number of requests whose draft token at each position was accepted."""
     discards: collections.Counter[str] = field(default_factory=collections.Counter)
     """The proposals that were discarded entirely, by cause."""
@@ -88,7 +87,7 @@ class RoundRecord:
     """The requests that decoded one token without a proposal, by cause."""
     residual_identity_failures: int = 0
     """The rejected drafts that could not be resampled, because the target or draft distribution had a wrong total."""
-    stage_seconds: Mapping[str, float] = field(default_factory=dict)
+    stage_seconds: Mapping[str, float] = {}
     """The wall time of each stage, such as validate, verify, sample and commit."""
     audits_passed: int = 0
     """The drafts for which repeating the worker's random draw gave the same token. `audits_failed` has the others."""

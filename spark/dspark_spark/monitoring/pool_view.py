@@ -9,8 +9,10 @@ It reads the `facts` that /ready reports, which list two kinds of machines:
 """
 
 from collections.abc import Mapping
-from dataclasses import dataclass, replace
+from copy import replace
 from typing import Any
+
+from msgspec import Struct
 
 from dspark.process.output.streams import escape_line
 from dspark_spark.drafting.decode_time import DecodeTime
@@ -26,8 +28,7 @@ _DOWN_STATE_PHRASES = {
 """The wording of each worker state that counts as down. "ended" does not, since that worker was stopped on purpose."""
 
 
-@dataclass(frozen=True, slots=True)
-class WorkerView:
+class WorkerView(Struct, frozen=True):
     """One worker, formatted for display.
 
     `figures` maps titles to values, which are empty if unknown. `why` is a sentence on why the worker does not draft.
@@ -42,8 +43,7 @@ class WorkerView:
     why: str
 
 
-@dataclass(frozen=True, slots=True)
-class StageView:
+class StageView(Struct, frozen=True):
     """One pipeline stage, formatted for display. `busy` is its share of the time of recent passes."""
 
     host: str

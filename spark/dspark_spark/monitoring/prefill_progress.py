@@ -5,7 +5,8 @@ The recomputation after a preemption counts as a prefill too. Its `total` includ
 
 import math
 from collections.abc import Mapping
-from dataclasses import dataclass, replace
+from copy import replace
+from dataclasses import dataclass
 
 COARSE_STEP_TOKENS = 100
 

@@ -7,7 +7,7 @@ model. The other ranks *follow*. `sampler` says which ranks compute which logits
 import hashlib
 import math
 from collections.abc import Callable, Sequence
-from dataclasses import replace
+from copy import replace
 from typing import cast
 
 import numpy as np

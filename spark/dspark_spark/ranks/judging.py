@@ -7,7 +7,8 @@ all ranks (see `dspark.sampling.group_verification`). *Tickets* are the target's
 
 from collections.abc import Sequence
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from copy import replace
+from dataclasses import dataclass
 from typing import Any, cast
 
 from dspark.models.segments import Logits

@@ -7,7 +7,8 @@ An admitted plan addresses only slots, positions and tokens that exist, and keep
 """
 
 import math
-from dataclasses import dataclass
+
+from msgspec import Struct
 
 from dspark.models.description import PANEL, ModelDescription
 from dspark.models.segments import Segment
@@ -25,8 +26,7 @@ class PlanError(ValueError):
     """A plan that this rank refuses."""
 
 
-@dataclass(slots=True)
-class _CacheUse:
+class _CacheUse(Struct):
     slot_tokens: int
     written: list[int]
     """The number of positions of each slot that were written and not freed."""

@@ -4,7 +4,8 @@ A request gets these for the parameters that it leaves out. The *operator* is wh
 """
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field, fields, replace
+from copy import replace
+from dataclasses import dataclass, field, fields
 
 from pydantic import ValidationError
 

@@ -7,7 +7,7 @@ repetition. XTC ("exclude top choices") removes the likeliest tokens at random.
 import re
 from collections import defaultdict
 from collections.abc import Iterator
-from dataclasses import replace
+from copy import replace
 from functools import lru_cache
 
 from dspark_spark.engine.api import MAX_TAIL_TOKENS, Breakers, DryPenalty, SamplingParams

@@ -21,8 +21,9 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager
 from contextvars import ContextVar, copy_context
-from dataclasses import dataclass
 from functools import partial
+
+from msgspec import Struct
 
 from dspark_spark.requests.errors import bad_request
 
@@ -34,8 +35,7 @@ MAX_PARTS = 50_000
 THREADS_PER_POOL = 4
 
 
-@dataclass(slots=True)
-class _RequestState:
+class _RequestState(Struct):
     arrival_number: int
     is_large: bool = False
     is_cancelled: bool = False

@@ -6,7 +6,9 @@ token, and only ids in the vocabulary. `TextLimit` keeps a text that is far too 
 
 import math
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from copy import replace
+
+from msgspec import Struct
 
 from dspark.images.interface import ImageTile, PreparedImage, PromptImage
 from dspark_spark.requests.errors import ContextOverflowError, bad_request
@@ -23,8 +25,7 @@ _CUT_MARGIN_TOKENS = 256
 _TYPICAL_TOKEN_CHARS = 6
 
 
-@dataclass(frozen=True, slots=True)
-class TokenizedPrompt:
+class TokenizedPrompt(Struct, frozen=True):
     """The token ids of a prompt, and the images among them."""
 
     ids: Ids

@@ -7,7 +7,7 @@ min_tokens <= max_tokens. A *lane* is the mode in which drafts are accepted, and
 
 import math
 from collections.abc import Sequence
-from dataclasses import replace
+from copy import replace
 
 from dspark_spark.engine.api import GenerateRequest, SamplingParams
 from dspark_spark.engine.lanes import AUTO, choose_lane

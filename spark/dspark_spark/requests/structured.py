@@ -5,8 +5,9 @@ OpenAI's `response_format`, vLLM's `structured_outputs` and its older `guided_*`
 
 import json
 from collections.abc import Iterator
-from dataclasses import dataclass
 from typing import Any
+
+from msgspec import Struct
 
 from dspark_spark.engine.api import CompiledGrammar, GrammarEngine, GrammarError, GrammarSpec, Schema, schema_text
 from dspark_spark.requests.errors import bad_request
@@ -15,8 +16,7 @@ from dspark_spark.requests.generation_fields import GenerationFields, Structure
 ANY_OBJECT: dict[str, Any] = {"type": "object"}
 
 
-@dataclass(frozen=True, slots=True)
-class Constraint:
+class Constraint(Struct, frozen=True):
     """A grammar, and the parameter that it came from. For JSON, `schema` is the client's original schema."""
 
     param: str

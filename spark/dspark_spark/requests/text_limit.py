@@ -5,7 +5,8 @@ then tokenized whole, because the ids of its pieces would differ at their border
 """
 
 from collections.abc import Callable, Sequence, Sized
-from dataclasses import dataclass
+
+from msgspec import Struct
 
 from dspark_spark.requests import preparation
 from dspark_spark.requests.errors import ContextOverflowError
@@ -20,8 +21,7 @@ MIN_WIDE_LIMIT_TOKENS = 2**18
 Encode = Callable[[str], Sized]
 
 
-@dataclass(frozen=True, slots=True)
-class TextLimit:
+class TextLimit(Struct, frozen=True):
     """The limit on one text before tokenization. `param` is the request field that an error names."""
 
     max_context: int

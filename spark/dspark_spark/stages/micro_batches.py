@@ -9,7 +9,7 @@ the sizes of the segments, and never on a token's value.
 
 import math
 from collections.abc import Iterator, Sequence
-from dataclasses import replace
+from copy import replace
 
 from dspark.models.config import RING_SPARE_TOKENS, DecoderConfig
 from dspark.models.engines.layer_ranges import count_products

@@ -7,7 +7,7 @@ free memory.
 import hashlib
 import logging
 from collections.abc import Sequence
-from dataclasses import replace
+from copy import replace
 from itertools import chain
 
 from dspark.models.description import ModelDescription

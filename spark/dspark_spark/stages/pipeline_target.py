@@ -14,10 +14,10 @@ ends early when a new request or a cancellation is waiting.
 import time
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from dataclasses import dataclass, field
 from itertools import accumulate, pairwise
 
 import numpy as np
+from msgspec import Struct
 
 from dspark.models.description import PANEL, ModelDescription
 from dspark.models.engines.layer_ranges import select_taps
@@ -40,8 +40,7 @@ _BUSY_HALF_LIFE_S = 10.0
 """The half-life of the average of the stages' busy times, counted in the time spent on passes."""
 
 
-@dataclass(slots=True)
-class StageRecord:
+class StageRecord(Struct):
     """What the host knows of one pipeline stage."""
 
     host: str
@@ -67,14 +66,13 @@ def describe_mixed_kernels(stages: Sequence[StageRecord]) -> str | None:
     return ", ".join(f"layers {stage.layers[0]}-{stage.layers[-1]} {stage.kernels}" for stage in stages)
 
 
-@dataclass(slots=True)
-class _MicroBatch:
+class _MicroBatch(Struct):
     """A part of a pass on its way through the pipeline. `rows` are the indices of its tokens in the whole pass."""
 
     plan: plans.Forward
     tap_layers: list[int]
     rows: range
-    taps: list[Taps] = field(default_factory=list)
+    taps: list[Taps] = []
     """The taps of each pipeline stage that it has passed."""
     residual: bytes | None = None
     """The input of the host's layers, once it has arrived."""

@@ -18,6 +18,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
+from msgspec import Struct
 from msgspec.msgpack import Decoder
 
 from dspark.parallel.connection import OutOfStepError, RankConnection
@@ -36,8 +37,7 @@ _SLOWEST_LINK_BYTES_PER_S = 1e6
 _POLL_S = 0.25
 
 
-@dataclass(frozen=True, slots=True)
-class StageCall[Reply: messages.Reply]:
+class StageCall[Reply: messages.Reply](Struct, frozen=True):
     """A request to one pipeline stage, and what the host expects in return."""
 
     request: messages.Request

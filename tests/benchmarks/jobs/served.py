@@ -4,7 +4,8 @@ import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass, replace
+from copy import replace
+from dataclasses import dataclass
 from functools import cache, partial
 
 from dspark.bench.cases import WARM_UP_TOKENS, BenchCase, BenchPrompts, BenchRequest, named_case

@@ -11,7 +11,7 @@ import sys
 import threading
 from collections.abc import Iterator
 from contextlib import nullcontext
-from dataclasses import replace
+from copy import replace
 from http.server import BaseHTTPRequestHandler, HTTPServer
 
 import pytest

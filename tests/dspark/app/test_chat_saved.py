@@ -7,7 +7,7 @@ import shlex
 import sys
 import tarfile
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import replace
+from copy import replace
 from hashlib import sha256
 from pathlib import Path
 from types import SimpleNamespace

@@ -1,7 +1,7 @@
 """The command line that starts a further rank makes it the same as rank 0, and the facts show any other."""
 
 import shutil
-from dataclasses import replace
+from copy import replace
 
 import pytest
 import typer

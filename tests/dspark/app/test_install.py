@@ -7,7 +7,7 @@ import shlex
 import subprocess
 import sys
 import tomllib
-from dataclasses import replace
+from copy import replace
 from pathlib import Path
 from types import SimpleNamespace
 

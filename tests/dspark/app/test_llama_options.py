@@ -1,6 +1,6 @@
 """llama.cpp's options, from where they are written to the engine that gets them. It need not be installed."""
 
-from dataclasses import replace
+from copy import replace
 
 import pytest
 import typer

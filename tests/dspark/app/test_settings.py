@@ -3,10 +3,11 @@
 The settings are built by keyword, so mypy finds a renamed field. These tests find a keyword that was left out.
 """
 
+import inspect
 import subprocess
 import sys
-import inspect
-from dataclasses import fields, replace
+from copy import replace
+from dataclasses import fields
 from pathlib import Path
 from types import SimpleNamespace
 

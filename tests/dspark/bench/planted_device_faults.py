@@ -9,7 +9,7 @@ import pkgutil
 import subprocess
 import sys
 import time
-from dataclasses import replace
+from copy import replace
 from pathlib import Path
 
 CRASHING = os.environ.get("PLANTED_CRASH")

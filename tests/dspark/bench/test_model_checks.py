@@ -4,7 +4,7 @@ import os
 import shutil
 import subprocess
 import sys
-from dataclasses import replace
+from copy import replace
 from functools import partial
 
 import gguf

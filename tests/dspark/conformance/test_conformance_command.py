@@ -3,7 +3,7 @@
 import json
 import re
 import socket
-from dataclasses import replace
+from copy import replace
 from pathlib import Path
 from queue import SimpleQueue
 from typing import Any

@@ -6,7 +6,7 @@ import ssl
 import threading
 import time
 from contextlib import contextmanager
-from dataclasses import replace
+from copy import replace
 
 import pytest
 from typer.testing import CliRunner

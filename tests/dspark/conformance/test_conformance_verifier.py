@@ -1,6 +1,6 @@
 """The production draft link, driven as the engine drives it, under every case for verifiers."""
 
-from dataclasses import replace
+from copy import replace
 from typing import Any
 
 import pytest

@@ -1,6 +1,6 @@
 """CONTRIBUTING.md's recipe for a kind of drafter: a module and a line in the register are all that it takes."""
 
-from dataclasses import replace
+from copy import replace
 
 import numpy as np
 

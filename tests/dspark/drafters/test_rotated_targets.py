@@ -3,7 +3,7 @@
 The text would stay the same even if they drafted noise, so these tests compare drafts and acceptance.
 """
 
-from dataclasses import replace
+from copy import replace
 
 import numpy as np
 import pytest

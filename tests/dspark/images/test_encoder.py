@@ -4,7 +4,7 @@ import hashlib
 import os
 import signal
 from contextlib import closing
-from dataclasses import replace
+from copy import replace
 
 import numpy as np
 import pytest

@@ -1,6 +1,6 @@
 """Which mmproj file a model gets, on disk and from the hub, and what a server says if it gets none."""
 
-from dataclasses import replace
+from copy import replace
 
 import pytest
 

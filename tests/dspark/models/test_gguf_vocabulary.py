@@ -3,7 +3,7 @@
 import json
 import sys
 from base64 import b64encode
-from dataclasses import replace
+from copy import replace
 
 import pytest
 from tokenizers import pre_tokenizers

@@ -1,7 +1,7 @@
 """A target with a hole of zeros is refused on every engine, and the zeros that authors write are not."""
 
 import shutil
-from dataclasses import replace
+from copy import replace
 
 import numpy as np
 import pytest

@@ -1,7 +1,7 @@
 """The files of Qwen3.5: every layout gives the same model and the same MTP head, and what is refused by name."""
 
 import json
-from dataclasses import replace
+from copy import replace
 
 import numpy as np
 import pytest

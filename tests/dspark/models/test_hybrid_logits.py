@@ -1,6 +1,6 @@
 """Qwen3.5 against transformers beyond a chunk, with taps and planted mistakes. `test_families.py` has short texts."""
 
-from dataclasses import replace
+from copy import replace
 
 import numpy as np
 import pytest

@@ -1,6 +1,6 @@
 """What `test_families.py` leaves open about Muse Glimmer: llama.cpp on the same file, taps, images and tokens."""
 
-from dataclasses import replace
+from copy import replace
 from unittest import mock
 
 import gguf

@@ -1,6 +1,6 @@
 """Qwen4 against transformers, on a text so long that attention drops blocks: logits, taps and planted mistakes."""
 
-from dataclasses import replace
+from copy import replace
 from functools import cache
 from types import SimpleNamespace
 

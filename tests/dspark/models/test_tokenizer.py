@@ -5,7 +5,7 @@ import sys
 import threading
 import time
 import unicodedata
-from dataclasses import replace
+from copy import replace
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,7 @@
 """Passes that give many threads work in every kind of stage. As a program it runs them on the given library."""
 
 import sys
-from dataclasses import replace
+from copy import replace
 from pathlib import Path
 
 from dspark.models.config import DecoderConfig, DeltaNet, MoeConfig

@@ -1,6 +1,6 @@
 """A tiny model of each family that ranks can share."""
 
-from dataclasses import replace
+from copy import replace
 
 import numpy as np
 

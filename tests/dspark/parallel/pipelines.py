@@ -1,7 +1,7 @@
 """Pipeline stages as threads of the test, over real sockets, and tiny models that are deep enough for eight."""
 
 from contextlib import contextmanager
-from dataclasses import replace
+from copy import replace
 from types import SimpleNamespace
 
 from dspark.models.engines.engine import ModelEngineOptions

@@ -1,7 +1,7 @@
 """The compact exchange in the packed pass: every family, unequal shares, and what a token's bits may depend on."""
 
 from contextlib import contextmanager
-from dataclasses import replace
+from copy import replace
 from types import SimpleNamespace
 
 import numpy as np

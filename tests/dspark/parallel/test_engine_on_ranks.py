@@ -1,7 +1,7 @@
 """An engine over a group makes the tokens of an engine alone."""
 
 from contextlib import contextmanager
-from dataclasses import replace
+from copy import replace
 from unittest.mock import patch
 
 import pytest

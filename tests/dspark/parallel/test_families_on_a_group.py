@@ -1,7 +1,7 @@
 """Every family on a group with unequal shares, under the engine: drafts, the prefix cache's tiers, and torch's pass."""
 
 from contextlib import contextmanager
-from dataclasses import replace
+from copy import replace
 from types import SimpleNamespace
 
 import gguf

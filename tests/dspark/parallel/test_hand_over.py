@@ -5,7 +5,7 @@ import hashlib
 import itertools
 import math
 from contextlib import ExitStack, contextmanager
-from dataclasses import replace
+from copy import replace
 from random import Random
 from unittest.mock import patch
 

@@ -2,7 +2,7 @@
 
 import functools
 from contextlib import contextmanager
-from dataclasses import replace
+from copy import replace
 from unittest.mock import patch
 
 import numpy as np

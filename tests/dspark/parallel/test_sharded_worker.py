@@ -1,6 +1,6 @@
 """A leader and its peers draft what one worker drafts."""
 
-from dataclasses import replace
+from copy import replace
 from unittest.mock import Mock
 
 import numpy as np

@@ -1,6 +1,6 @@
 """The ranks' shares of a target give the logits of the whole."""
 
-from dataclasses import replace
+from copy import replace
 from types import SimpleNamespace
 
 import numpy as np

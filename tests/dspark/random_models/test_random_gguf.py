@@ -2,7 +2,7 @@
 
 import errno
 import math
-from dataclasses import replace
+from copy import replace
 from types import SimpleNamespace
 
 import gguf

@@ -1,6 +1,6 @@
 """The XML notations that the tests of tool arguments use, and a grammar compiler whose tokens cross their tags."""
 
-from dataclasses import replace
+from copy import replace
 
 from dspark.sampling.guidance import GrammarCompiler
 from dspark.sampling.schemas.tags import Tags

@@ -1,7 +1,7 @@
 """The draft audit: an honest reply always passes, and everything that checksums cannot see is named."""
 
 from collections.abc import Callable
-from dataclasses import replace
+from copy import replace
 
 import numpy as np
 import pytest

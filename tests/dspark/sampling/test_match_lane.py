@@ -1,7 +1,8 @@
 """The match lane: every committed token is the target's own sample, whatever was drafted, admitted or discarded."""
 
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass, replace
+from copy import replace
+from dataclasses import dataclass
 from fractions import Fraction
 from functools import cache
 

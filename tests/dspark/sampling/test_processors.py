@@ -1,7 +1,7 @@
 """Target processors against the oracle: edits, order, ties, survivors, temperature 0, and refusals."""
 
 from collections.abc import Sequence
-from dataclasses import replace
+from copy import replace
 from fractions import Fraction
 from typing import Any
 

@@ -14,7 +14,7 @@ guest takes over the drafting, so neither is checked. The server could hold the 
 model that fits no single machine.
 """
 
-from dataclasses import replace
+from copy import replace
 
 from tests.dspark.soak.replica_cluster import SURVIVORS, running_replicas
 from tests.dspark.soak.replica_faults import REPLICA_FAULTS

@@ -1,7 +1,7 @@
 """A block drafter gets the inputs that it was trained on, and the start says which it gets."""
 
 import json
-from dataclasses import replace
+from copy import replace
 from types import SimpleNamespace
 
 import pytest

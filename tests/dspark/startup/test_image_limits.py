@@ -1,7 +1,7 @@
 """The options for an image's size reach the engine and the encoder, and no combination keeps that from loading."""
 
 from contextlib import closing
-from dataclasses import replace
+from copy import replace
 
 import pytest
 

@@ -4,7 +4,8 @@ The order and the bytes are computed here from the plan's results, without the p
 """
 
 from collections import Counter
-from dataclasses import dataclass, replace
+from copy import replace
+from dataclasses import dataclass
 from random import Random
 
 import pytest

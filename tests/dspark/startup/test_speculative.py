@@ -1,7 +1,7 @@
 """`--speculative-config`: parsing, resolution against a target, and identities of the pair."""
 
 import json
-from dataclasses import replace
+from copy import replace
 from pathlib import Path
 
 import pytest

@@ -1,6 +1,6 @@
 """Whether a model fits, and which of its layers go to lenders."""
 
-from dataclasses import replace
+from copy import replace
 from random import Random
 
 import pytest

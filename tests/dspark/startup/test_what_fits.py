@@ -8,7 +8,7 @@ import os
 import re
 import socket
 import subprocess
-from dataclasses import replace
+from copy import replace
 from functools import cache
 from itertools import takewhile
 from pathlib import Path

@@ -1,7 +1,7 @@
 """Serves a trained drafter on the packed engine, in the test's process."""
 
 from contextlib import closing, contextmanager
-from dataclasses import replace
+from copy import replace
 
 from dspark.app.options.settings import DecodingOptions, DraftingOptions, LinkOptions, WorkerHttp
 from dspark.app.serving import worker_setup

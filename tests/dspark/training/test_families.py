@@ -4,7 +4,7 @@
 """
 
 import json
-from dataclasses import replace
+from copy import replace
 
 import numpy as np
 import pytest

@@ -5,7 +5,7 @@ import json
 import math
 import re
 import sys
-from dataclasses import replace
+from copy import replace
 from random import Random
 
 import pytest

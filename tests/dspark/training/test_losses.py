@@ -1,7 +1,7 @@
 """The loss on the teacher's likeliest tokens against the formula on whole rows."""
 
 import math
-from dataclasses import replace
+from copy import replace
 
 import pytest
 import torch

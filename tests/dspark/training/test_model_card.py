@@ -1,7 +1,7 @@
 """The parts of a model card that need no training."""
 
 import shlex
-from dataclasses import replace
+from copy import replace
 from pathlib import Path
 
 import pytest

@@ -7,7 +7,7 @@ import re
 import shutil
 import signal
 import sys
-from dataclasses import replace
+from copy import replace
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any

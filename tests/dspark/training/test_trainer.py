@@ -1,6 +1,6 @@
 """One training run: what it starts from, what a block may see, exact resumption, and that it learns."""
 
-from dataclasses import replace
+from copy import replace
 from itertools import pairwise
 
 import pytest

@@ -7,7 +7,7 @@ import socket
 import threading
 import time
 from contextlib import closing, contextmanager
-from dataclasses import replace
+from copy import replace
 from datetime import UTC, datetime, timedelta
 
 import pytest

@@ -7,7 +7,8 @@ instead. It samples four tokens after `DISTRIBUTION_PROMPT` at temperature 1, of
 This module draws no random numbers.
 """
 
-from dataclasses import dataclass, replace
+from copy import replace
+from dataclasses import dataclass
 from enum import StrEnum
 
 from dspark.soak.load import PROMPTS

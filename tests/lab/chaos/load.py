@@ -8,7 +8,8 @@ a hung one, and its thread is left behind.
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass, replace
+from copy import replace
+from dataclasses import dataclass
 from functools import partial
 from random import Random
 

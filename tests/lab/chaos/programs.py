@@ -9,7 +9,8 @@ affected requests go without drafts; ``swap`` replaces every worker by another c
 """
 
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field, replace
+from copy import replace
+from dataclasses import dataclass, field
 
 from tests.lab.chaos.compute_cluster import COMPUTE_FAULTS
 from tests.lab.chaos.faults import FAULTS, Disconnect, Drain, Fault, KillAll, KillWorker, Swap, SwapOne, Takeover

@@ -6,7 +6,7 @@ in requests, and is about the soak's. `pytest -s` prints the figures.
 
 import json
 import re
-from dataclasses import replace
+from copy import replace
 from itertools import count
 
 import pytest

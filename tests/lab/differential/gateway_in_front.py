@@ -13,7 +13,7 @@ import secrets
 import signal
 from collections import Counter
 from contextlib import contextmanager, suppress
-from dataclasses import replace
+from copy import replace
 from unittest import mock
 from urllib.parse import parse_qs
 

@@ -11,7 +11,8 @@ import tempfile
 from collections import deque
 from concurrent.futures import Executor, Future
 from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass, field, replace
+from copy import replace
+from dataclasses import dataclass, field
 from pathlib import Path
 from unittest.mock import patch
 

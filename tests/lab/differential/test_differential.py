@@ -12,7 +12,7 @@ import logging
 import mmap
 import re
 from collections import Counter
-from dataclasses import replace
+from copy import replace
 from random import Random
 
 import pytest

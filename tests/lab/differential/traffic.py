@@ -1,6 +1,6 @@
 """Draws a server's options and its clients' requests. A value that a list repeats is drawn more often."""
 
-from dataclasses import replace
+from copy import replace
 
 from dspark.app.options.settings import ModelOptions
 from dspark.sampling.grammar import GrammarSpec

@@ -4,7 +4,7 @@ Damage is found by checksums, so only these reach the checks after them. SPEC.md
 crc) and "COMPLETION" (reply checksum).
 """
 
-from dataclasses import replace
+from copy import replace
 from random import Random
 from struct import Struct
 from typing import Final, cast

@@ -12,7 +12,8 @@ Source: DSpark paper 2607.05147, algorithm 1 and appendix A, for the rules.
 """
 
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass, replace
+from copy import replace
+from dataclasses import dataclass
 from fractions import Fraction
 from functools import cache
 from itertools import product

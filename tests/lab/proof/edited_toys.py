@@ -11,7 +11,8 @@ It never serves.
 
 import math
 from collections.abc import Callable
-from dataclasses import dataclass, field, replace
+from copy import replace
+from dataclasses import dataclass, field
 from fractions import Fraction
 from functools import cache
 

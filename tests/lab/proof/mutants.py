@@ -9,7 +9,8 @@ Several mutants get the first token's distribution right, and show only in the j
 """
 
 from collections.abc import Callable
-from dataclasses import dataclass, replace
+from copy import replace
+from dataclasses import dataclass
 
 from tests.lab.proof import block_steps, draft_sources, edited_toys, lanes, shard_steps, vllm_admission, zoo
 from tests.lab.proof.admission_rules import (

@@ -6,7 +6,7 @@ worker stalls, which it does often. So the planner pauses and resumes speculatio
 
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
-from dataclasses import replace
+from copy import replace
 from unittest import mock
 
 from dspark_spark.engine.pacing import account

@@ -6,7 +6,8 @@ the group, whose verdict is served, and on the gathered rows under the observer.
 
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass, replace
+from copy import replace
+from dataclasses import dataclass
 from unittest import mock
 
 import numpy as np

@@ -9,7 +9,8 @@ The series with prompt lookup allow only three tokens, which the drafter does no
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass, replace
+from copy import replace
+from dataclasses import dataclass
 from functools import partial
 from typing import Any
 

@@ -11,7 +11,7 @@ computes for a reply, the likelier that reply is to be late.
 """
 
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import replace
+from copy import replace
 from fractions import Fraction
 from functools import partial
 

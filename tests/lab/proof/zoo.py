@@ -7,7 +7,8 @@ Nothing here is on a serving path.
 """
 
 from collections.abc import Callable
-from dataclasses import dataclass, replace
+from copy import replace
+from dataclasses import dataclass
 from functools import lru_cache
 
 import numpy as np

@@ -1,7 +1,8 @@
 """Damage to frames: bits flipped, ends cut off, and forgeries whose checksums are right."""
 
 from collections.abc import Callable
-from dataclasses import fields, replace
+from copy import replace
+from dataclasses import fields
 from random import Random
 from struct import error as StructError
 from typing import Any

@@ -13,7 +13,7 @@ It also records which proposal each round has verified, so that the `Oracle` can
 
 from collections import Counter
 from collections.abc import Callable, Iterable
-from dataclasses import replace
+from copy import replace
 from random import Random
 
 from dspark.errors import GroupBrokenError

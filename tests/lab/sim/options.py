@@ -6,7 +6,8 @@ A world's features include the source of drafts, adaptive depth, the prefix cach
 ranks and pipeline stages.
 """
 
-from dataclasses import dataclass, replace
+from copy import replace
+from dataclasses import dataclass
 from enum import StrEnum
 from random import Random
 

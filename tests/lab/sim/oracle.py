@@ -16,7 +16,8 @@ Besides the committed tokens, it checks this for each source of drafts:
 """
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field, replace
+from copy import replace
+from dataclasses import dataclass, field
 from zlib import crc32
 
 from dspark_proto import Lane

@@ -1,6 +1,6 @@
 """Forged frames: every field can be forged, and two forgeries that cancel are no stale reply."""
 
-from dataclasses import replace
+from copy import replace
 from random import Random
 
 import pytest

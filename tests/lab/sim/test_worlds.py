@@ -5,7 +5,7 @@ import os
 import subprocess
 import sys
 from collections import Counter
-from dataclasses import replace
+from copy import replace
 
 import pytest
 

@@ -5,7 +5,8 @@ It computes nothing from that state. It compares it with the slot's rows, and so
 
 from collections import Counter
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field, replace
+from copy import replace
+from dataclasses import dataclass, field
 from functools import reduce
 from typing import Any, cast
 

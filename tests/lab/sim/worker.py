@@ -6,7 +6,8 @@ incarnation knows nothing and has a new epoch. A *lie* is what a broken or disho
 """
 
 from collections.abc import Callable
-from dataclasses import dataclass, replace
+from copy import replace
+from dataclasses import dataclass
 from random import Random
 from zlib import crc32
 

@@ -13,7 +13,8 @@ overwrites a staging block when it is released, so code that reads a block too l
 import traceback
 from collections import Counter
 from collections.abc import Callable, Collection
-from dataclasses import dataclass, replace
+from copy import replace
+from dataclasses import dataclass
 from functools import partial
 from hashlib import sha256
 from random import Random

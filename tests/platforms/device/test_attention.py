@@ -1,7 +1,7 @@
 """A pass on a GPU attends in few calls, and gives what a CPU gives request by request."""
 
 import random
-from dataclasses import replace
+from copy import replace
 
 import numpy as np
 import pytest

@@ -1,7 +1,7 @@
 """Models with experts, sinks and layers of several shapes on a GPU: what the host waits for, and what memory takes."""
 
 import json
-from dataclasses import replace
+from copy import replace
 
 import numpy as np
 import pytest

@@ -1,7 +1,7 @@
 """Loading takes the size of the weights on the device and one tensor on the host, and --device is obeyed."""
 
 import weakref
-from dataclasses import replace
+from copy import replace
 from types import SimpleNamespace
 from unittest.mock import patch
 

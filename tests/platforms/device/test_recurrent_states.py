@@ -1,6 +1,6 @@
 """Recurrent layers on torch, on a CPU and on a GPU: rejected drafts and failed passes leave no trace."""
 
-from dataclasses import replace
+from copy import replace
 
 import numpy as np
 import pytest

@@ -1,6 +1,6 @@
 """What Qwen4 keeps on torch, on a CPU and on a GPU: index keys and n-grams survive rollbacks, copies and restarts."""
 
-from dataclasses import replace
+from copy import replace
 
 import numpy as np
 import pytest

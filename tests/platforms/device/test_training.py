@@ -3,7 +3,7 @@
 import gc
 import re
 import shutil
-from dataclasses import replace
+from copy import replace
 from pathlib import Path
 
 import pytest

@@ -1,6 +1,6 @@
 """The engine over a GPU says what it says over a CPU, and greedy requests leave their rows on the device."""
 
-from dataclasses import replace
+from copy import replace
 from unittest.mock import patch
 
 import numpy as np

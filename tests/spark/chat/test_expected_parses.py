@@ -8,7 +8,8 @@ Each line of the file is a JSON object with the fields of `Case`. The published 
 
 import json
 import os
-from dataclasses import dataclass, replace
+from copy import replace
+from dataclasses import dataclass
 from functools import cache
 from itertools import groupby
 from pathlib import Path

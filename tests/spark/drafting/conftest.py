@@ -1,6 +1,6 @@
 """The parts of a rig for each kind of drafter, all packed."""
 
-from dataclasses import replace
+from copy import replace
 
 import pytest
 

@@ -1,7 +1,7 @@
 """A choosing pool under a real engine: the text stays the same, and no round is lost to a change of the drafter."""
 
 import logging
-from dataclasses import replace
+from copy import replace
 from types import SimpleNamespace
 
 import pytest

@@ -1,6 +1,6 @@
 """`"draft_support": "dense"`: from the flag to committed tokens, and what happens where a worker does not offer it."""
 
-from dataclasses import replace
+from copy import replace
 from typing import Any
 
 import pytest

@@ -1,7 +1,7 @@
 """The draft audit in the engine: honest workers pass whatever happens on the way, a wrong draw ends the service."""
 
 from collections.abc import Callable
-from dataclasses import replace
+from copy import replace
 from typing import Any
 
 import pytest

@@ -1,7 +1,7 @@
 """The link's promise: whatever the worker does, the text is the same, it comes soon, and every loss is counted."""
 
 from collections.abc import Callable
-from dataclasses import replace
+from copy import replace
 from itertools import pairwise
 from typing import Any
 

@@ -1,6 +1,6 @@
 """A small model drafts over the real wire: without taps, with a cache of prefixes, and ahead of the verifier."""
 
-from dataclasses import replace
+from copy import replace
 
 import numpy as np
 import pytest

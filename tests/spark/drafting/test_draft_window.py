@@ -9,7 +9,7 @@ draft model with another tokenizer, and `head` an MTP head. A worker with `bare_
 
 import math
 import random
-from dataclasses import replace
+from copy import replace
 from itertools import pairwise
 
 import pytest

@@ -1,7 +1,7 @@
 """A pool whose members change while requests run, the keys that its workers draw under, and frames out of season."""
 
 from collections import Counter
-from dataclasses import replace
+from copy import replace
 from typing import Any
 
 import pytest

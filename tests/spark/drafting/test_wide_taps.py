@@ -2,7 +2,7 @@
 
 import time
 from contextlib import closing
-from dataclasses import replace
+from copy import replace
 
 import numpy as np
 import pytest

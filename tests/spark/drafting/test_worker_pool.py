@@ -3,7 +3,7 @@
 import ctypes
 import mmap
 import random
-from dataclasses import replace
+from copy import replace
 from pathlib import Path
 from unittest.mock import patch
 

@@ -1,6 +1,6 @@
 """Each alarm is raised by its condition and cleared after it, and by nothing less."""
 
-from dataclasses import replace
+from copy import replace
 
 import pytest
 from torch import Tensor

@@ -2,7 +2,7 @@
 
 import random
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import replace
+from copy import replace
 from types import SimpleNamespace
 from typing import cast
 

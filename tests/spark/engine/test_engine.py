@@ -3,7 +3,7 @@
 import threading
 from collections import Counter
 from collections.abc import Sequence
-from dataclasses import replace
+from copy import replace
 from fractions import Fraction
 from itertools import pairwise
 from typing import Any

@@ -1,6 +1,6 @@
 """A thought ends at its budget or at EOS, and the text is the same, wherever in a round of drafts that is."""
 
-from dataclasses import replace
+from copy import replace
 
 import pytest
 

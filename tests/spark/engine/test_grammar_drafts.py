@@ -1,6 +1,6 @@
 """Drafts under a grammar: the grammar's own save steps, and a drafter gets no credit for forced tokens."""
 
-from dataclasses import replace
+from copy import replace
 
 import pytest
 

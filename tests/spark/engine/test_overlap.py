@@ -1,7 +1,7 @@
 """Two groups of requests take turns on the link: texts, books and leases are those of one group, whatever happens."""
 
 from collections.abc import Sequence
-from dataclasses import replace
+from copy import replace
 from types import SimpleNamespace
 from typing import Any, cast
 

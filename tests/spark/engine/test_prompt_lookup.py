@@ -1,7 +1,7 @@
 """Drafts that the verifier copies from a request's own text and from its prediction."""
 
 import random
-from dataclasses import replace
+from copy import replace
 from unittest.mock import Mock
 
 import pytest

@@ -3,7 +3,7 @@
 import gc
 import sys
 import tracemalloc
-from dataclasses import replace
+from copy import replace
 
 import numpy as np
 import pytest

@@ -2,7 +2,7 @@
 
 import gc
 import random
-from dataclasses import replace
+from copy import replace
 
 import pytest
 

@@ -1,6 +1,7 @@
 """The estimated speed over no drafts, and the counts by drafter. The engine runs on a clock that the test moves."""
 
-from dataclasses import asdict, replace
+from copy import replace
+from dataclasses import asdict
 
 import pytest
 

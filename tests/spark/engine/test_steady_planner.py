@@ -1,7 +1,7 @@
 """Equal servers choose alike, the fitted curve keeps real shapes, and a GPU's batch keeps its size."""
 
 import random
-from dataclasses import replace
+from copy import replace
 from statistics import mean
 from unittest.mock import Mock
 

@@ -3,7 +3,8 @@
 import shlex
 import sys
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
+from copy import replace
+from dataclasses import dataclass
 from pathlib import PurePosixPath
 
 from tests.tooling.release import needs

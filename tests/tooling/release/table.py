@@ -3,7 +3,8 @@
 import json
 from collections import Counter
 from collections.abc import Mapping
-from dataclasses import asdict, astuple, dataclass, replace
+from copy import replace
+from dataclasses import asdict, astuple, dataclass
 from pathlib import Path
 
 from tests.tooling.release import product

@@ -10,9 +10,11 @@ A chain's *survival* is the probability that all its drafts are accepted. Drafti
 
 from abc import ABC, abstractmethod
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, replace
+from copy import replace
 from itertools import accumulate
 from operator import mul
+
+from msgspec import Struct
 
 from dspark.drafters.kind import DraftChain
 from dspark_workers.ahead.verifier_stats import CutRates
@@ -29,8 +31,7 @@ type Tokens = tuple[int, ...]
 """Tokens after a request's committed context. They begin with the anchor of the round that is being verified."""
 
 
-@dataclass(slots=True)
-class Guess:
+class Guess(Struct):
     """A possible `outcome`. The `depth` drafts prepared after it are all accepted with probability `survival`."""
 
     outcome: Tokens

@@ -15,7 +15,7 @@ more often than others, which would bias the output. So:
 """
 
 from collections import deque
-from dataclasses import replace
+from copy import replace
 from heapq import nlargest
 from math import inf
 

@@ -13,7 +13,7 @@ import math
 import posixpath
 from collections import Counter
 from collections.abc import Mapping
-from dataclasses import replace
+from copy import replace
 from itertools import groupby
 from typing import Any
 

@@ -26,7 +26,8 @@ reconnects. Unless its predicted speedup was below `HOPELESS_SPEEDUP`, it is als
 import math
 from collections import Counter, deque
 from collections.abc import Callable, Collection, Hashable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from copy import replace
+from dataclasses import dataclass
 
 from dspark.app.pairing.compute import explanations
 from dspark.app.pairing.compute.backoffs import GuestBackoffs

@@ -5,7 +5,7 @@ A *layout* splits the target across the server and its guests, as tensor-paralle
 
 import math
 from collections.abc import Collection, Mapping
-from dataclasses import replace
+from copy import replace
 
 from dspark.app.pairing.compute.control import MAX_GUESTS
 from dspark.app.pairing.compute.layouts import Layout, LayoutPlanner, MeasuredGuest, RankLayout, list_names

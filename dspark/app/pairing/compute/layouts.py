@@ -19,7 +19,8 @@ The planner tries every subset of the guests that has the memory and the disk sp
 import math
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from copy import replace
+from dataclasses import dataclass
 from itertools import combinations
 
 from dspark.app.pairing.compute import shares

@@ -7,7 +7,8 @@ Compute is counted in *products*: multiplications per token. `position_bytes` is
 
 from collections import Counter
 from collections.abc import Mapping
-from dataclasses import dataclass, field, replace
+from copy import replace
+from dataclasses import dataclass, field
 from typing import NamedTuple, cast
 
 from dspark import system

@@ -8,7 +8,8 @@ network is, since there is nothing to fall back to.
 
 import math
 from collections.abc import Callable
-from dataclasses import dataclass, replace
+from copy import replace
+from dataclasses import dataclass
 
 from dspark.app.console import say
 from dspark.app.options.settings import ComputeMode, JoiningOptions

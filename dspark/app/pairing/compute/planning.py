@@ -6,7 +6,7 @@ The planner chooses a *layout*: how to split the target between the server's mac
 """
 
 import math
-from dataclasses import replace
+from copy import replace
 from typing import TYPE_CHECKING
 
 from dspark.app.pairing.compute import probes

@@ -2,7 +2,8 @@
 
 import logging
 from collections.abc import Sequence
-from dataclasses import asdict, replace
+from copy import replace
+from dataclasses import asdict
 from typing import Any
 
 from dspark.app.pairing.compute.status import FACTS_KEY, LAYOUT_FIELDS, ComputeStatus

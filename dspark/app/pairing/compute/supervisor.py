@@ -24,7 +24,7 @@ import time
 from collections.abc import Callable
 from concurrent.futures import wait
 from contextlib import suppress
-from dataclasses import replace
+from copy import replace
 from functools import cached_property
 
 from dspark import system

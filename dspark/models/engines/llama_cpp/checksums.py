@@ -4,9 +4,8 @@ llama.cpp trusts the bytes that it restores, and may abort on a damaged number, 
 holds the first position, the end position, a check value of those two, and a checksum of each array that follows.
 """
 
-from dataclasses import dataclass
-
 import numpy as np
+from msgspec import Struct
 
 from dspark.models import saved
 from dspark.models.saved import Bytes, Saved
@@ -15,8 +14,7 @@ _STATE_MARKER = -1
 """The value that a state's header has in place of the first position."""
 
 
-@dataclass(frozen=True, slots=True)
-class Checksums:
+class Checksums(Struct, frozen=True):
     """Adds such headers and verifies them. A failed check raises ValueError."""
 
     cache_kind: int

@@ -1,7 +1,7 @@
 """Runs an embedding model on llama.cpp, and estimates its memory from the GGUF's header before it is loaded."""
 
 from collections.abc import Sequence
-from dataclasses import replace
+from copy import replace
 
 import numpy as np
 from numpy.typing import NDArray

@@ -8,7 +8,7 @@ with which a rejected draft is rolled back. A *slot* is one request's part of th
 """
 
 import logging
-from dataclasses import replace
+from copy import replace
 from pathlib import Path
 
 from dspark.models.config import MAX_REPLAY_TOKENS, RING_SPARE_TOKENS, ModelConfigError, TargetSizes

@@ -9,9 +9,10 @@ import os
 import platform
 import shutil
 from contextlib import suppress
-from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING
+
+from msgspec import Struct
 
 from dspark.errors import UserError
 from dspark.models.engines.llama_cpp import library
@@ -31,8 +32,7 @@ _NVIDIA = "0x10de"
 GPU_LIBRARIES = ("metal", "cuda", "hip", "vulkan", "sycl", "musa", "opencl", "cann")
 
 
-@dataclass(frozen=True, slots=True)
-class LlamaBuildBackend:
+class LlamaBuildBackend(Struct, frozen=True):
     """A back end of llama.cpp, and the tools that building it needs."""
 
     name: str

@@ -20,10 +20,10 @@ A model may also replay the tokens of one round beyond what the API reports as `
 """
 
 from collections.abc import Sequence
-from dataclasses import dataclass, field
 from typing import NamedTuple
 
 import numpy as np
+from msgspec import Struct
 
 from dspark.models import saved
 from dspark.models.engines.llama_cpp.library import LlamaContext
@@ -41,9 +41,8 @@ class RecurrentCheckpoint(NamedTuple):
     data: Bytes
 
 
-@dataclass(slots=True)
-class _SlotContents:
-    tokens: list[int] = field(default_factory=list)
+class _SlotContents(Struct):
+    tokens: list[int] = []
     has_state: bool = True
     """Whether llama.cpp holds the state after the slot's KV entries, which may be fewer than its tokens."""
     checkpoint: RecurrentCheckpoint | None = None

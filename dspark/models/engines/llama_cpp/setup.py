@@ -2,7 +2,8 @@
 
 import math
 import re
-from dataclasses import dataclass
+
+from msgspec import Struct
 
 from dspark.models.config import ModelConfigError
 from dspark.models.engines.engine import ModelEngineOptions
@@ -27,8 +28,7 @@ EXPERTS_PATTERN = r"ffn_(up|down|gate|gate_up)_(ch|)exps"
 """A regular expression for the tensors of a layer's MoE experts, after `blk.N.` in their names."""
 
 
-@dataclass(frozen=True, slots=True)
-class LlamaLoadSettings:
+class LlamaLoadSettings(Struct, frozen=True):
     """The settings with which llama.cpp loads a model and creates its contexts."""
 
     gpu_layers: int = 0

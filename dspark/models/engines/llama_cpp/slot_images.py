@@ -14,9 +14,10 @@ acceptance but does not change the text.
 """
 
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, replace
+from copy import replace
 
 import numpy as np
+from msgspec import Struct
 
 from dspark.models.engines.llama_cpp.library import ImageInput
 from dspark.models.image_positions import rotary_positions
@@ -24,8 +25,7 @@ from dspark.models.saved import Bytes
 from dspark.models.segments import ImageSpan
 
 
-@dataclass(frozen=True, slots=True)
-class SlotImages:
+class SlotImages(Struct, frozen=True):
     """A sequence's image spans in ascending order. Spans after the end of the slot's contents do no harm."""
 
     spans: Sequence[ImageSpan] = ()

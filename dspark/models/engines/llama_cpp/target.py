@@ -6,7 +6,7 @@ are the hidden states that a drafter reads.
 """
 
 from collections.abc import Sequence
-from dataclasses import replace
+from copy import replace
 
 from dspark.models.config import ModelConfigError
 from dspark.models.description import ModelDescription, layer_of_tap

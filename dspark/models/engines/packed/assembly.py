@@ -7,9 +7,9 @@ a model lacks the tensor, the field stays empty.
 
 import ctypes
 from collections.abc import Mapping
-from dataclasses import dataclass
 
 import numpy as np
+from msgspec import Struct
 
 from dspark.models.config import DecoderConfig, IndexerConfig, NgramConfig
 from dspark.models.engines.packed.rotations import PackedRopeTables
@@ -49,8 +49,7 @@ _MTP_PROJECTION = "model.join.weight"
 """The input projection of an MTP head, which joins a token's embedding with the target's hidden state."""
 
 
-@dataclass(frozen=True, slots=True)
-class CheckpointTensorNames:
+class CheckpointTensorNames(Struct, frozen=True):
     """The names of a checkpoint's tensors. With tied embeddings, `head` equals `embedding`.
 
     A network with several residual streams has no final norm, and ignores `norm`.

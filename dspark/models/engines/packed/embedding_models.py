@@ -8,7 +8,7 @@ Invariant: a vector has the same bits in any batch, and with any number of threa
 
 from abc import abstractmethod
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import replace
+from copy import replace
 from functools import cached_property
 from itertools import accumulate, pairwise
 

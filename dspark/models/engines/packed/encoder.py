@@ -6,7 +6,7 @@ into *panels*, the kernels' interleaved SIMD layout. Tensors have their GGUF nam
 
 import math
 from collections.abc import Mapping, Sequence
-from dataclasses import replace
+from copy import replace
 from itertools import pairwise
 
 import numpy as np

@@ -11,7 +11,7 @@ outliers of a head's keys before they are quantised to 8 bits (`kv_transforms.py
 
 from collections import Counter
 from collections.abc import Mapping, Sequence
-from dataclasses import replace
+from copy import replace
 from typing import Any, cast
 
 from dspark.models.config import DecoderConfig, ModelConfigError, add_path_to_errors

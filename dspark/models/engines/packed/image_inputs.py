@@ -5,9 +5,9 @@ These are the images' embeddings, the end of each token's image for bidirectiona
 """
 
 from collections.abc import Sequence
-from dataclasses import dataclass
 
 import numpy as np
+from msgspec import Struct
 
 from dspark.models.config import DecoderConfig
 from dspark.models.engines.packed.rotations import PackedRopeTables
@@ -19,8 +19,7 @@ PADDING_TOKEN = 0
 """The id that replaces an image token. The small Gemma 4 models read this id's per-layer embeddings."""
 
 
-@dataclass(frozen=True, slots=True)
-class ImageInputArrays:
+class ImageInputArrays(Struct, frozen=True):
     """The arrays behind `image_inputs` of step.h, which must stay alive during the pass. Each has a row per token."""
 
     tokens: list[int]

@@ -10,7 +10,7 @@ the tensors `down`, `up` and `inject` (`config.HyperConnections` has the formula
 """
 
 from collections.abc import Mapping
-from dataclasses import replace
+from copy import replace
 
 import numpy as np
 

@@ -6,7 +6,7 @@ them as they read a quantised file.
 """
 
 from collections.abc import Iterable, Iterator
-from dataclasses import replace
+from copy import replace
 
 import gguf
 import numpy as np

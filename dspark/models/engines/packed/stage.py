@@ -9,7 +9,7 @@ n-gram layer, because the hash needs a request's last tokens, which are part of 
 """
 
 from collections.abc import Mapping, Sequence
-from dataclasses import replace
+from copy import replace
 from typing import Any
 
 import numpy as np

@@ -8,7 +8,7 @@ The kernels are batch-invariant, so the output is the same with and without spec
 """
 
 from collections.abc import Mapping, Sequence
-from dataclasses import replace
+from copy import replace
 from itertools import accumulate, pairwise
 
 import gguf

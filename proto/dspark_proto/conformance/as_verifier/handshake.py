@@ -5,7 +5,7 @@ HELLO come in between (SPEC.md 6). The testee's *facts* are its model identities
 """
 
 from collections.abc import Callable
-from dataclasses import replace
+from copy import replace
 from secrets import token_bytes
 from typing import Any
 

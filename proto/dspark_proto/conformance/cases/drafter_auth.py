@@ -7,7 +7,7 @@ another HELLO. They are skipped for a drafter without a secret.
 Each case gives its number, title, requirement, and the bug that it would catch. `harness` plays the verifier.
 """
 
-from dataclasses import replace
+from copy import replace
 from functools import partial
 from hashlib import sha256
 from secrets import token_bytes

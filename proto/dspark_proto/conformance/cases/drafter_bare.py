@@ -7,7 +7,7 @@ drafter without the capability.
 Each case gives its number, title, requirement, and the bug that it would catch. `harness` plays the verifier.
 """
 
-from dataclasses import replace
+from copy import replace
 from typing import Any
 
 from ...frame import encode_frame

@@ -7,7 +7,7 @@ cases but the last two are skipped for a drafter without it.
 Each case gives its number, title, requirement, and the bug that it would catch. `harness` plays the verifier.
 """
 
-from dataclasses import replace
+from copy import replace
 
 from ...frame import encode_frame
 from ...messages import Row

@@ -7,7 +7,7 @@ reuse their scripts from `drafter_tokens`.
 Each case gives its number, title, requirement, and the bug that it would catch. `harness` plays the verifier.
 """
 
-from dataclasses import replace
+from copy import replace
 
 from ...prefix import Key
 from ...registry import ErrorCode, WireVersion

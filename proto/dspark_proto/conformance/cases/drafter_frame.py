@@ -7,7 +7,7 @@ must get an ERROR, and fail that slot until it is reset. Other slots keep drafti
 Each case gives its number, title, requirement, and the bug that it would catch. `harness` plays the verifier.
 """
 
-from dataclasses import replace
+from copy import replace
 from functools import partial
 from typing import Any
 

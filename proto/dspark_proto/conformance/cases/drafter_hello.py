@@ -8,7 +8,7 @@ with ACCEPT and the minimum of each capacity. *Taps* are the target's hidden sta
 Each case gives its number, title, requirement, and the bug that it would catch. `harness` plays the verifier.
 """
 
-from dataclasses import replace
+from copy import replace
 from functools import partial
 from hashlib import sha256
 from typing import Any

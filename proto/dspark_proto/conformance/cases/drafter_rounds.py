@@ -10,7 +10,7 @@ Each case gives its number, title, requirement, and the bug that it would catch.
 """
 
 from collections.abc import Callable
-from dataclasses import replace
+from copy import replace
 from functools import partial
 from typing import Any
 

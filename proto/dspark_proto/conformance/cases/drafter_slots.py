@@ -8,7 +8,7 @@ the most entries of a draft distribution.
 Each case gives its number, title, requirement, and the bug that it would catch. `harness` plays the verifier.
 """
 
-from dataclasses import replace
+from copy import replace
 from functools import partial
 
 from ...frame import encode_frame

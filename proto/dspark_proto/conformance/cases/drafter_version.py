@@ -7,7 +7,7 @@ are skipped unless the drafter's facts file, which describes it to the harness, 
 Each case gives its number, title, requirement, and the bug that it would catch. `harness` plays the verifier.
 """
 
-from dataclasses import replace
+from copy import replace
 from functools import partial
 from hashlib import sha256
 from typing import Any

@@ -8,7 +8,7 @@ Each case gives its number, title, requirement, and the bug that it would catch.
 """
 
 from collections.abc import Sequence
-from dataclasses import replace
+from copy import replace
 from functools import partial
 from zlib import crc32
 

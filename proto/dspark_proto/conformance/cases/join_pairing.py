@@ -9,7 +9,8 @@ and HARNESS are the identities (key and name) of the two ends.
 """
 
 from collections.abc import Callable
-from dataclasses import dataclass, replace
+from copy import replace
+from dataclasses import dataclass
 from functools import partial
 
 from ...join.pairing import GuestPairingAttempt, PairingCode

@@ -9,7 +9,8 @@ the case on any invalid frame. `harness.drafter` is the simulated drafter proces
 """
 
 from collections.abc import Callable
-from dataclasses import dataclass, replace
+from copy import replace
+from dataclasses import dataclass
 from functools import partial
 from secrets import token_bytes
 

@@ -9,7 +9,7 @@ the case on any invalid frame. `harness.drafter` is the simulated drafter proces
 """
 
 from collections.abc import Callable
-from dataclasses import replace
+from copy import replace
 from functools import partial
 from hashlib import sha256
 from typing import Any

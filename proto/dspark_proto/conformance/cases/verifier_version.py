@@ -9,7 +9,7 @@ the case on any invalid frame. `harness.drafter` is the simulated drafter proces
 """
 
 from collections.abc import Callable, Sequence
-from dataclasses import replace
+from copy import replace
 from functools import partial
 from typing import Any
 

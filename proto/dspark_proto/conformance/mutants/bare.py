@@ -4,7 +4,7 @@ That capability lets a verifier send a CONTEXT message with token ids but withou
 no flow-control credit. Each mutant tampers with a correct drafter's state just before a bare CONTEXT arrives.
 """
 
-from dataclasses import replace
+from copy import replace
 from functools import partial
 from typing import Any
 

@@ -9,7 +9,7 @@ A verifier asks for drafts with STEP. The drafter replies with ROW frames, which
 distributions q, and then with COMPLETION. A frame's key is its slot, the slot's generation and the round.
 """
 
-from dataclasses import replace
+from copy import replace
 from functools import partial
 from itertools import chain
 from typing import Any

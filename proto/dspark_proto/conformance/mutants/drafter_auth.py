@@ -6,7 +6,7 @@ repeats its HELLO with an HMAC (its proof), and the drafter's ACCEPT is *sealed*
 
 import hmac
 from collections.abc import Callable
-from dataclasses import replace
+from copy import replace
 from functools import partial
 from typing import Any
 

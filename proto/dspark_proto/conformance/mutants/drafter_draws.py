@@ -6,7 +6,7 @@ the sampling can find them.
 """
 
 from collections.abc import Callable
-from dataclasses import replace
+from copy import replace
 from functools import partial
 from typing import Final
 

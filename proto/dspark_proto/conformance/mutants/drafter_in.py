@@ -8,7 +8,7 @@ slot, its generation (which rises whenever its state is discarded) and the round
 """
 
 from collections.abc import Callable
-from dataclasses import replace
+from copy import replace
 from hashlib import sha256
 from typing import Any
 

@@ -8,7 +8,7 @@ Each mutant filters the frames of a correct drafter. A filter that repairs an in
 """
 
 from collections.abc import Callable
-from dataclasses import replace
+from copy import replace
 from hashlib import sha256
 from typing import Any
 

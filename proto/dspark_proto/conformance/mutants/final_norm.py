@@ -7,7 +7,7 @@ Most mutants filter the frames of a correct peer, where repairing an invalid fra
 the bugs of version 2.1, whose terms the module `tokens` explains.
 """
 
-from dataclasses import replace
+from copy import replace
 from functools import partial
 from typing import Any
 

@@ -11,7 +11,7 @@ Each mutant is dspark's real implementation with one method wrapped.
 
 from collections.abc import Callable, Iterator
 from contextlib import suppress
-from dataclasses import replace
+from copy import replace
 from functools import partial
 from typing import Any, NoReturn
 

@@ -11,7 +11,7 @@ Most mutants filter the frames of a correct peer, where repairing an invalid fra
 """
 
 from collections.abc import Callable
-from dataclasses import replace
+from copy import replace
 from functools import partial
 from hashlib import sha256
 from typing import Any

@@ -9,7 +9,7 @@ header is its *prefix*, which holds its key: the slot, the slot's generation and
 """
 
 from collections.abc import Callable
-from dataclasses import replace
+from copy import replace
 from functools import partial
 from struct import unpack_from
 from typing import Any

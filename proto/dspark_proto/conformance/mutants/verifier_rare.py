@@ -9,7 +9,7 @@ slot's generation and the round. An ERROR's scope says how much it ends, from on
 """
 
 from collections.abc import Callable
-from dataclasses import replace
+from copy import replace
 from functools import partial
 from typing import Any
 

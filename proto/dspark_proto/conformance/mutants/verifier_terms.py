@@ -9,7 +9,7 @@ Most mutants filter the frames of a correct verifier, where repairing an invalid
 """
 
 from collections.abc import Callable
-from dataclasses import replace
+from copy import replace
 from functools import partial
 from typing import Any
 

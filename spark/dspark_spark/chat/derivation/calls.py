@@ -7,7 +7,7 @@ the *frame*: the pair of markers that some models put around their content.
 """
 
 import re
-from dataclasses import replace
+from copy import replace
 
 from dspark.models.text.control_text import HTML_TAG
 from dspark_spark.chat.derivation.description import (

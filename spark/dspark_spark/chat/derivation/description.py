@@ -7,7 +7,9 @@ is the syntax of a call's arguments. `Pieces` is a sequence of literal texts and
 
 import json
 import re
-from dataclasses import dataclass, field, replace
+from copy import replace
+
+from msgspec import Struct, field
 
 from dspark.sampling.schemas.tags import Tags
 from dspark_spark.chat.markers import TAG
@@ -35,8 +37,7 @@ class DerivationError(Exception):
     """The template's output does not fit any format that can be described."""
 
 
-@dataclass(frozen=True, slots=True)
-class Dialect:
+class Dialect(Struct, frozen=True):
     """The shape that a chat template requires of the assistant messages in the history."""
 
     has_null_content: bool = False
@@ -77,8 +78,7 @@ def _with_text_arguments(call: PlainMessage) -> PlainMessage:
     return call | {"function": function | {"arguments": json.dumps(function["arguments"], ensure_ascii=False)}}
 
 
-@dataclass(frozen=True, slots=True)
-class AnswerMarkers:
+class AnswerMarkers(Struct, frozen=True):
     """The markers of an answer's reasoning and content. Each is None if there are none."""
 
     reasoning: ReasoningMarkers | None = None
@@ -87,8 +87,7 @@ class AnswerMarkers:
     """Whether the template writes earlier reasoning, rather than only naming its markers."""
 
 
-@dataclass(frozen=True, slots=True)
-class CallSyntax:
+class CallSyntax(Struct, frozen=True):
     """The markup of tool calls as the template writes it, with placeholders. `ToolCallFormat` explains the fields."""
 
     marker: str
@@ -176,8 +175,7 @@ trained on, and a grammar derived from the edit would forbid the calls that the 
 """
 
 
-@dataclass(frozen=True, slots=True)
-class DerivedFormat:
+class DerivedFormat(Struct, frozen=True):
     """All that was derived from one template. `calls` is None if no format of calls has passed the verification."""
 
     layout: AnswerMarkers = field(default_factory=AnswerMarkers)
@@ -187,5 +185,5 @@ class DerivedFormat:
     """Whether the template writes the request's tools into the prompt."""
     hidden: frozenset[str] = frozenset()
     """The JSON Schema features that the template leaves out."""
-    off_variables: dict[str, str | int | bool] = field(default_factory=dict)
+    off_variables: dict[str, str | int | bool] = {}
     """The template variables that turn reasoning off, if the usual switches do not."""

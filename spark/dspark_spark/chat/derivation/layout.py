@@ -6,7 +6,7 @@ content. An *atom* is a special token, a tag, a word or a single character.
 """
 
 import re
-from dataclasses import replace
+from copy import replace
 
 from dspark_spark.chat.derivation.description import AnswerMarkers
 from dspark_spark.chat.derivation.samples import (

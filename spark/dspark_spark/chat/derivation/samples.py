@@ -9,7 +9,7 @@ import json
 import re
 import time
 from collections.abc import Mapping, Sequence
-from dataclasses import replace
+from copy import replace
 from functools import cache, cached_property
 from itertools import product, takewhile
 from typing import Any

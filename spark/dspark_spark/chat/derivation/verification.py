@@ -6,7 +6,7 @@ recover each exactly, and the grammar must accept those with tools. `layout` hol
 
 import json
 from collections.abc import Sequence
-from dataclasses import replace
+from copy import replace
 from typing import Any
 
 from dspark.sampling import grammar_check

@@ -8,7 +8,8 @@ tool's schema allows there.
 
 import json
 import re
-from dataclasses import dataclass
+
+from msgspec import Struct
 
 from dspark.sampling.schemas.tags import Tags
 from dspark_spark.chat.markers import split_at_marker
@@ -19,8 +20,7 @@ _EMPTY_VALUES = {"string": '""', "array": "[]", "object": "{}"}
 """The JSON of an empty element for each type that it can have, in the order of preference."""
 
 
-@dataclass(slots=True)
-class _Element:
+class _Element(Struct):
     """An open element. `allowed` comes from the schema. `kind` is its JSON type, once its text has shown that."""
 
     allowed: xml_values.ElementType

@@ -9,7 +9,8 @@ expressions. A *notation* is the syntax of the arguments: JSON, Gemma's, Python,
 """
 
 import re
-from dataclasses import astuple, dataclass, replace
+from copy import replace
+from dataclasses import astuple, dataclass
 from functools import cached_property
 
 from dspark.sampling.schemas.tags import Tags

@@ -5,9 +5,10 @@ text that begins the calls, such as `<tool_call>`. A *frame* is the pair of mark
 content. `SchemaGaps` lists the schema keywords that the grammar cannot enforce, which are validated afterwards.
 """
 
-from dataclasses import dataclass, replace
+from copy import replace
 
 import numpy as np
+from msgspec import Struct
 from numpy.typing import NDArray
 
 from dspark_spark.chat.tools.call_rules import call_rules, start_rules
@@ -166,8 +167,7 @@ class CallOrAnswer:
         return SubstitutedToken(self._opening_id, self._start.after(self._opening_id))
 
 
-@dataclass(frozen=True, slots=True, eq=False)
-class FreeText:
+class FreeText(Struct, frozen=True, eq=False):
     """A grammar state in the free text before a tool call marker, which reuses the initial mask.
 
     llguidance walks the whole vocabulary to compute a mask for free text. But after complete characters that begin no
@@ -213,8 +213,7 @@ class FreeText:
         return replace(self, current=mid_line, pending=b"", mid_line=mid_line, is_mid_line=True)
 
 
-@dataclass(frozen=True, slots=True, eq=False)
-class BeforeFreeText:
+class BeforeFreeText(Struct, frozen=True, eq=False):
     """A grammar state before the marker that opens the content.
 
     `missing` holds the marker's bytes that have not been generated yet. The state `text` takes over after them.

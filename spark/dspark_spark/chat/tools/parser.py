@@ -5,7 +5,8 @@ begin the next. A grammar has already constrained the calls, so nothing is repai
 """
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+
+from msgspec import Struct
 
 from dspark_spark.chat.markers import strip_partial_marker
 from dspark_spark.chat.tools.arguments import ArgumentReader, GemmaReader, JsonReader, PythonReader, XmlReader
@@ -14,8 +15,7 @@ from dspark_spark.chat.tools.formats import ToolCallFormat
 from dspark_spark.engine.api import xml_values
 
 
-@dataclass(slots=True)
-class PartialToolCall:
+class PartialToolCall(Struct):
     """A tool call, with the arguments that have been parsed so far."""
 
     index: int
@@ -24,8 +24,7 @@ class PartialToolCall:
     complete: bool = False
 
 
-@dataclass(frozen=True, slots=True)
-class ToolCallDelta:
+class ToolCallDelta(Struct, frozen=True):
     """The argument text that one chunk adds to `call`. `is_first` says that the call begins in this chunk."""
 
     call: PartialToolCall

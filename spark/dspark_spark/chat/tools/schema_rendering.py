@@ -7,7 +7,7 @@ function's description as JSON. The grammar keeps using the client's original sc
 import json
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
-from dataclasses import replace
+from copy import replace
 from typing import Any
 from urllib.parse import unquote
 

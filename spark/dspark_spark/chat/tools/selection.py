@@ -2,8 +2,10 @@
 
 import re
 from collections.abc import Sequence
-from dataclasses import dataclass, field, replace
+from copy import replace
 from typing import Any
+
+from msgspec import Struct
 
 from dspark_spark.requests.chat_fields import CustomTool, Function
 from dspark_spark.requests.errors import bad_request, clip, unsupported_parameter
@@ -13,8 +15,7 @@ CUSTOM_INPUT = "input"
 """The name of the single string parameter with which a custom tool is presented to the model as a function."""
 
 
-@dataclass(frozen=True, slots=True)
-class ToolDefinition:
+class ToolDefinition(Struct, frozen=True):
     """A tool as the model sees it.
 
     `name` includes the namespace. For error messages, `path` locates the tool in the request, and `schema_field` names
@@ -40,8 +41,7 @@ class ToolDefinition:
         return self.name if self.namespace is None else self.name[len(self.namespace) + 1 :]
 
 
-@dataclass(frozen=True, slots=True)
-class ToolSelection:
+class ToolSelection(Struct, frozen=True):
     """A request's tools after applying `tool_choice`. The prompt lists `listed`, and the model may call `allowed`.
 
     `required` says that the answer must be a call. `parallel` allows several calls, and is None if not specified.
@@ -57,13 +57,12 @@ def full_name(namespace: str | None, name: str) -> str:
     return name if namespace is None else f"{namespace}.{name}"
 
 
-@dataclass(slots=True)
-class Toolbox:
+class Toolbox(Struct):
     """Collects a request's tools. `ignored_fields` has the paths of omitted tools and of unenforced formats."""
 
-    tools: list[ToolDefinition] = field(default_factory=list)
-    ignored_fields: list[str] = field(default_factory=list)
-    omitted_paths: list[str] = field(default_factory=list)
+    tools: list[ToolDefinition] = []
+    ignored_fields: list[str] = []
+    omitted_paths: list[str] = []
 
     def omit(self, path: str) -> None:
         """Leave out a tool that only another server can run or describe, such as a web search."""

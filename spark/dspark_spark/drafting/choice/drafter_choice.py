@@ -6,7 +6,7 @@ a slot of a draft worker.
 """
 
 from collections.abc import Mapping, Sequence
-from dataclasses import replace
+from copy import replace
 
 from dspark_spark.drafting.choice.rules import LOCAL, ChoiceRules
 from dspark_spark.drafting.choice.speedup_meter import SpeedupReading

@@ -10,8 +10,10 @@ Starting and stopping may block, so they run in a separate thread and no request
 import logging
 import threading
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, replace
+from copy import replace
 from typing import Protocol
+
+from msgspec import Struct
 
 from dspark.process.output import logs
 from dspark_proto.transports import Security
@@ -44,8 +46,7 @@ class LocalDrafter(Protocol):
         """Stop the workers, and return the bytes of memory that this frees, if the system reports it."""
 
 
-@dataclass(frozen=True, slots=True)
-class DraftingMachine:
+class DraftingMachine(Struct, frozen=True):
     """A machine that can draft, with its `status`. `endpoint` is None until its worker is ready."""
 
     status: WorkerStatus

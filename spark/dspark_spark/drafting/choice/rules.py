@@ -32,8 +32,9 @@ This module reads no clock, starts nothing and never waits. The engine thread ow
 
 import logging
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field
 from typing import Literal
+
+from msgspec import Struct, field
 
 from dspark.process.output import logs
 from dspark_spark.drafting.choice.speedup_meter import UPDATE_STEPS, SpeedupMeter
@@ -91,8 +92,7 @@ EARLY_RETRY_FACTOR = 20
 """The factor by which that backoff shrinks once the machine's round-trip time has halved, or it has reconnected."""
 
 
-@dataclass(slots=True)
-class MachineRecord:
+class MachineRecord(Struct):
     """A remote machine's measurements and verdict."""
 
     verdict: Literal["untried", "kept", "aside"] = "untried"

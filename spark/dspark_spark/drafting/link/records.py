@@ -1,8 +1,9 @@
 """The counters and the health record of a link, which is the verifier's connection to one draft worker."""
 
 from collections import Counter
-from dataclasses import dataclass, field
 from typing import NamedTuple
+
+from msgspec import Struct, field
 
 from dspark_spark.drafting.leases import WorkerState, WorkerStatus, WorkerTotals
 
@@ -15,8 +16,7 @@ class HandshakeFacts(NamedTuple):
     epoch: str | None = None  # the random id of the worker's process
 
 
-@dataclass(slots=True)
-class LinkCounts:
+class LinkCounts(Struct):
     """The counters behind the drafting metrics. The links of a pool share one instance.
 
     Whoever reads `discards`, `failovers`, `proxy_restarts` or `respeculations` clears them.
@@ -25,16 +25,15 @@ class LinkCounts:
     discards: Counter[str] = field(default_factory=Counter)  # proposals that were late, lost or invalid, by cause
     failovers: Counter[str] = field(default_factory=Counter)  # moves of a request to another worker, by cause
     proxy_restarts: Counter[str] = field(default_factory=Counter)  # lost helper processes of the RDMA transport
-    respeculations: list[float] = field(default_factory=list)  # seconds from losing a worker to the next drafts
+    respeculations: list[float] = []  # seconds from losing a worker to the next drafts
     reconnects: int = 0
     generation_bumps: int = 0  # how often a request's state on a worker was discarded
     sent_bytes: int = 0
-    by_worker: dict[tuple[str, str], WorkerTotals] = field(default_factory=dict)
+    by_worker: dict[tuple[str, str], WorkerTotals] = {}
     """The totals by a worker's address and the label of its drafter."""
 
 
-@dataclass(slots=True)
-class LinkHealth:
+class LinkHealth(Struct):
     """The load and recent failures of one worker, by which a pool compares its workers."""
 
     totals: WorkerTotals

@@ -21,8 +21,9 @@ on torch also of the prefill chunk, but not to before the end of an image.
 
 import math
 from bisect import insort
-from dataclasses import dataclass
 from itertools import pairwise
+
+from msgspec import Struct
 
 from dspark.models.message_ends import message_ends
 from dspark_spark.drafting.tap_store import BLOCK
@@ -38,8 +39,7 @@ REASONING_END = "</think>"
 """The token that ends reasoning. The next turn repeats the reasoning verbatim, but reformats later tool calls."""
 
 
-@dataclass(frozen=True, slots=True)
-class CheckpointPolicy:
+class CheckpointPolicy(Struct, frozen=True):
     """The rules that place checkpoints in prompts and answers."""
 
     eos_ids: frozenset[int]

@@ -1,6 +1,6 @@
 """The sizes of the KV cache and of the prefix cache, as the engine derives them from its settings."""
 
-from dataclasses import dataclass
+from msgspec import Struct
 
 from dspark.models.saved import TRANSFER_BLOCK
 
@@ -8,8 +8,7 @@ MAX_STRIDE_TOKENS = 256
 """The limit on `CacheConfig.stride_tokens`, so that a GPU's large prefill chunks do not make hits coarser."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class CacheConfig:
+class CacheConfig(Struct, frozen=True, kw_only=True):
     """The sizes of the KV cache and of the prefix cache."""
 
     slots: int

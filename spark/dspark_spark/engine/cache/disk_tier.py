@@ -16,9 +16,10 @@ from collections import deque
 from collections.abc import Iterator
 from concurrent.futures import Future
 from contextlib import suppress
-from dataclasses import dataclass, field
 from itertools import takewhile
 from typing import cast
+
+from msgspec import Struct, field
 
 from dspark.errors import GroupBrokenError, UserError
 from dspark.models.saved import TRANSFER_BLOCK, Saved
@@ -42,8 +43,7 @@ READ_TIMEOUT_S = 15.0
 logger = logging.getLogger(__name__)
 
 
-@dataclass(slots=True)
-class _Load:
+class _Load(Struct):
     """A hit that is being loaded into a request's slot."""
 
     sequence: Sequence

@@ -14,11 +14,11 @@ branch off there, as after the system prompt. Superseded files are evicted first
 import time
 from collections.abc import Iterator
 from concurrent.futures import Future
-from dataclasses import dataclass, field
 from itertools import takewhile
 from typing import NamedTuple, cast
 
 import numpy as np
+from msgspec import Struct, field
 
 from dspark.models.saved import TRANSFER_BLOCK, RemoteSaved, Saved
 from dspark.models.segments import SavingTarget, Target
@@ -49,8 +49,7 @@ class _Write(NamedTuple):
     """The state that is being written, which stays pinned in the RAM tier. It is None for other kinds of files."""
 
 
-@dataclass(slots=True)
-class _StoreProgress:
+class _StoreProgress(Struct):
     """The progress of a text that is being stored."""
 
     used_ns: int

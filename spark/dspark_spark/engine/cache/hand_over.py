@@ -20,8 +20,10 @@ import logging
 import math
 import time
 from collections.abc import Callable, Collection, Hashable, Iterator
-from dataclasses import dataclass, field, replace
+from copy import replace
 from typing import Any, cast
+
+from msgspec import Struct
 
 from dspark.errors import GroupBrokenError
 from dspark.models.description import ModelDescription
@@ -40,8 +42,7 @@ NEGLIGIBLE_S = 1.0
 """Copies that take less than this on the network are made even if recomputing looks faster, which may be noise."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class HandOverLimits:
+class HandOverLimits(Struct, frozen=True, kw_only=True):
     """What a hand-over may cost."""
 
     time_s: float = 30.0
@@ -52,8 +53,7 @@ class HandOverLimits:
     """The speed of the slowest link to another machine of either target."""
 
 
-@dataclass(slots=True)
-class CarriedState:
+class CarriedState(Struct):
     """A copy of a text's `CachedState`. `was_offloaded` says that it was in the RAM tier, and not only in a slot."""
 
     position: int
@@ -63,30 +63,27 @@ class CarriedState:
     was_offloaded: bool
 
 
-@dataclass(slots=True)
-class CarriedText:
+class CarriedText(Struct):
     """A copy of the first `length` KV entries of a text, and of some of its states, the last one first."""
 
     text: CachedText
     had_slot: bool
     is_running: bool
     length: int = 0
-    pieces: dict[int, Saved] = field(default_factory=dict)
+    pieces: dict[int, Saved] = {}
     """The KV entries, by the first position of each piece."""
-    states: list[CarriedState] = field(default_factory=list)
+    states: list[CarriedState] = []
 
 
-@dataclass(slots=True)
-class CarriedPrefixes:
+class CarriedPrefixes(Struct):
     """The copied texts, the most urgent first. `layout` is that of the old target."""
 
     layout: str
     host_bytes: float
-    texts: list[CarriedText] = field(default_factory=list)
+    texts: list[CarriedText] = []
 
 
-@dataclass(slots=True)
-class _Selection:
+class _Selection(Struct):
     """The part of a text that is to be copied. `states` has the last state first, which is at position `length`."""
 
     text: CachedText

@@ -23,8 +23,9 @@ from array import array
 from bisect import bisect_left
 from collections import Counter
 from collections.abc import Hashable
-from dataclasses import dataclass, field
 from hashlib import blake2b
+
+from msgspec import Struct
 
 from dspark.models.segments import Taps
 from dspark_spark.drafting.kept_contexts import KeptContexts
@@ -44,8 +45,7 @@ def round_up(count: int, multiple: int) -> int:
     return count + -count % multiple
 
 
-@dataclass(eq=False, slots=True)
-class CachedState:
+class CachedState(Struct, eq=False):
     """The recurrent state of the target after the first `position` tokens of a text."""
 
     position: int
@@ -55,7 +55,7 @@ class CachedState:
     """The state's copy in RAM. Without one, the state exists only in `slot`."""
     taps: Taps | None = None
     """The taps between the last whole block and `position`. The tap store caches only whole blocks."""
-    holders: dict[CachedText, bool] = field(default_factory=dict)
+    holders: dict[CachedText, bool] = {}
     """The texts that have this state, each with whether it expects a hit here. If none does, the state is *spare*."""
 
     def has_taps(self, tokens_with_taps: int) -> bool:
@@ -65,11 +65,10 @@ class CachedState:
         return has_whole_blocks and has_partial_block
 
 
-@dataclass(eq=False, slots=True)
-class CachedText:
+class CachedText(Struct, eq=False):
     """The prompt and the answer of one request, as the prefix cache knows them. The default is an empty slot's."""
 
-    tokens: list[int] = field(default_factory=list)
+    tokens: list[int] = []
     """The request's own list, which grows while the request runs."""
     prompt_length: int = 0
     salt: str = ""
@@ -83,14 +82,14 @@ class CachedText:
     """The length of the longest prefix that the text shared with a cached one when its request started."""
     last_used: int = 0
     """The value of `PrefixIndex.clock` when the text was last in use."""
-    block_hashes: list[bytes] = field(default_factory=list)
+    block_hashes: list[bytes] = []
     """The hash of each whole block. The names of prefix files derive from these, so they must never change."""
-    states: dict[int, CachedState] = field(default_factory=dict)
+    states: dict[int, CachedState] = {}
     """The recurrent states by position. The last may be in the partial block after `cached_tokens`, and the KV entries
     are then valid up to that state."""
-    predicted_branches: list[int] = field(default_factory=list)
+    predicted_branches: list[int] = []
     """The positions of the prompt at which later prompts are likely to branch off, if the target has states."""
-    spare_checkpoints: set[int] = field(default_factory=set)
+    spare_checkpoints: set[int] = set()
     """The positions at which the request saves a state only if the RAM tier has free memory."""
 
     def __post_init__(self) -> None:

@@ -20,8 +20,9 @@ Invariants:
 
 import itertools
 from collections.abc import Collection
-from dataclasses import dataclass, field
 from typing import Any, cast
+
+from msgspec import Struct
 
 from dspark.models.segments import RecurrentTarget, SavingTarget, Target
 from dspark.process.hardware.device_health import try_kv_transfer
@@ -34,13 +35,12 @@ URGENT_PIECES = 3
 If they do not free enough, a prefix is evicted."""
 
 
-@dataclass(eq=False, slots=True)
-class HostBuffer:
+class HostBuffer(Struct, eq=False):
     """A copy in RAM of a text's KV entries, or of a recurrent state."""
 
     size_bytes: int = 0
     """The size of the state, or of the KV entries plus the hidden states that are cached with them for the drafter."""
-    pieces: dict[int, Any] = field(default_factory=dict)
+    pieces: dict[int, Any] = {}
     """The opaque data that the target saved, by the first position of each piece. A state is one piece at 0."""
     is_evicted: bool = False
     """Whether the RAM tier has dropped the buffer, so that it lives only until its transfers are complete."""
@@ -54,8 +54,7 @@ Location = int | HostBuffer
 """A slot's number, or a buffer in RAM."""
 
 
-@dataclass(eq=False, slots=True)
-class KvTransfer:
+class KvTransfer(Struct, eq=False):
     """A pending copy of KV entries, or of one recurrent state."""
 
     source: Location

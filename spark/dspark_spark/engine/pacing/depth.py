@@ -26,10 +26,11 @@ Source: DSpark paper 2607.05147, section 5: throughput, with past rounds in plac
 import logging
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field
 from itertools import accumulate
 from math import prod
 from statistics import median
+
+from msgspec import Struct, field
 
 from dspark.sampling.stopping_rules import (
     FixedBudget,
@@ -69,8 +70,7 @@ HELD_SIZE_MARGIN = 0.04
 """The expected speedup that is needed to leave a held batch size. Estimates differ that much by chance."""
 
 
-@dataclass(slots=True)
-class StepTiming:
+class StepTiming(Struct):
     """The measurements of one engine step, from which the planner learns."""
 
     batch_tokens: int
@@ -92,8 +92,7 @@ class StepTiming:
     requests: int = 1
 
 
-@dataclass(frozen=True, slots=True)
-class DepthCosts:
+class DepthCosts(Struct, frozen=True):
     """A snapshot of the cost model for one load. Each curve gives seconds by the number of batch tokens."""
 
     forward: StepCurve
@@ -106,8 +105,7 @@ class DepthCosts:
     """Whether rounds are verified whole, with any padding tokens, so that the target can replay its CUDA graph."""
 
 
-@dataclass(slots=True)
-class CachedPlan:
+class CachedPlan(Struct):
     """The arguments and the result of `DepthPlanner.plan`, which are kept for reuse."""
 
     limits: Mapping[int, tuple[Lane, int]]
@@ -119,8 +117,7 @@ class CachedPlan:
     age_steps: int = 1
 
 
-@dataclass(slots=True)
-class LoadStats:
+class LoadStats(Struct):
     """The measurements for one *load*, which is a class of similar batches. `DepthPlanner._loads` has the key."""
 
     account: DraftAccount

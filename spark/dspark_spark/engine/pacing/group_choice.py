@@ -25,8 +25,9 @@ No formula covers all of this, so both group counts are measured:
 import time
 from collections import deque
 from collections.abc import Callable
-from dataclasses import dataclass, field
 from statistics import median
+
+from msgspec import Struct
 
 MARGIN = 0.03
 """The share of the time per token that two groups must save."""
@@ -43,8 +44,7 @@ WAIT_WEIGHT = 0.2
 """The weight of a new cycle in the moving average of the share of time that is spent waiting for drafts."""
 
 
-@dataclass(slots=True)
-class GroupCountTrials:
+class GroupCountTrials(Struct):
     """The measurements and the choice for one range of request counts."""
 
     groups: int = 1
@@ -54,9 +54,9 @@ class GroupCountTrials:
     _interval_cycles: int = MIN_INTERVAL_CYCLES
     _trial_cycles: int = 0
     _wait_share: float = 0.0
-    _baseline_token_s: dict[int, deque[float]] = field(default_factory=dict)
+    _baseline_token_s: dict[int, deque[float]] = {}
     """The recent seconds per expected token outside of trials, by the number of requests."""
-    _trial_time_ratios: list[float] = field(default_factory=list)
+    _trial_time_ratios: list[float] = []
     """The seconds per token of each cycle of the trial, divided by the median of its baseline."""
 
     @property

@@ -18,7 +18,8 @@ Invariants, which make a round the same as it would be with one group:
 """
 
 from collections import abc
-from dataclasses import dataclass
+
+from msgspec import Struct
 
 from dspark.sampling.stopping_rules import StepCurve
 from dspark_spark.drafting.leases import DraftRequest, DraftRound
@@ -26,8 +27,7 @@ from dspark_spark.engine.batch import ForwardBatch
 from dspark_spark.engine.sequence import Sequence
 
 
-@dataclass(eq=False, slots=True)
-class GroupRound:
+class GroupRound(Struct, eq=False):
     """One group's round, from its STEP message until its verification."""
 
     batch: ForwardBatch

@@ -8,9 +8,10 @@ Invariant: the choice depends only on committed text, past rounds and measured t
 """
 
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
 from itertools import accumulate, takewhile
 from operator import mul
+
+from msgspec import Struct
 
 from dspark.sampling.dyadic import OneHotRows
 from dspark.sampling.stopping_rules import StepCurve
@@ -23,8 +24,7 @@ MIN_SURVIVAL_WITH_WORKER = 0.6
 """The survival that lookup drafts need to replace a worker's at a fixed depth, where no step times are measured."""
 
 
-@dataclass(frozen=True, slots=True)
-class NoLookupBaseline:
+class NoLookupBaseline(Struct, frozen=True):
     """The estimate for a whole round without prompt lookup, which is the baseline to beat."""
 
     curve: StepCurve

@@ -9,8 +9,9 @@ import functools
 import itertools
 import string
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
 from enum import Enum, auto
+
+from msgspec import Struct
 
 from dspark_spark.requests.errors import bad_request
 from dspark_spark.requests.prompts import Ids
@@ -33,8 +34,7 @@ class QuestionType(Enum):
     """A level on a scale. Its options go from the lowest to the highest."""
 
 
-@dataclass(frozen=True, slots=True)
-class ParsedQuestion:
+class ParsedQuestion(Struct, frozen=True):
     """A question with the text of each option. `path` locates it in the request."""
 
     type: QuestionType

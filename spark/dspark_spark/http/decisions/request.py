@@ -7,7 +7,7 @@ Both ask multiple-choice questions about an input, and get probabilities instead
 
 import json
 from collections.abc import Sized
-from dataclasses import replace
+from copy import replace
 from typing import Annotated, Any, Literal
 
 from pydantic import BeforeValidator, Field, SkipValidation

@@ -5,8 +5,9 @@ pass. Each question is a prompt of its own. All prompts begin with the input, so
 """
 
 from collections.abc import Callable
-from dataclasses import dataclass, replace
+from copy import replace
 
+from msgspec import Struct
 from starlette.requests import Request
 from starlette.responses import Response
 
@@ -23,8 +24,7 @@ from dspark_spark.requests import preparation
 from dspark_spark.requests.errors import ApiError, ContextOverflowError, json_response
 
 
-@dataclass(frozen=True, slots=True)
-class DecisionRoutes:
+class DecisionRoutes(Struct, frozen=True):
     """The decision routes of one language model."""
 
     labels: LabelReader

@@ -7,9 +7,9 @@ block the event loop.
 
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
 
 import numpy as np
+from msgspec import Struct
 
 from dspark_spark.engine.embedding_engine import TokenIds
 from dspark_spark.http.embeddings.special_tokens import SpecialTokens
@@ -37,8 +37,7 @@ _SEND_TEXTS_ADVICE = (
 )
 
 
-@dataclass(frozen=True, slots=True)
-class _Truncation:
+class _Truncation(Struct, frozen=True):
     """How the long inputs of one request are cut. `max_tokens` includes the special tokens."""
 
     max_tokens: int

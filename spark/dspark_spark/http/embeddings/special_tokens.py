@@ -1,13 +1,13 @@
 """The special tokens that an embedding model's tokenizer puts around every text, such as [CLS] and [SEP]."""
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+
+from msgspec import Struct
 
 from dspark_spark.requests.tokenizer import TextTokenizer
 
 
-@dataclass(frozen=True, slots=True)
-class SpecialTokens:
+class SpecialTokens(Struct, frozen=True):
     """The ids before and after a text. Either list may be empty."""
 
     prefix: list[int]

@@ -6,9 +6,11 @@ family marks these with its own special tokens, which are found by looking for t
 
 import sys
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass, replace
+from copy import replace
 from functools import partial
 from typing import NamedTuple
+
+from msgspec import Struct
 
 from dspark_spark.engine.api import SamplingParams
 from dspark_spark.requests.errors import ContextOverflowError
@@ -43,8 +45,7 @@ Files = Sequence[tuple[str, str]]
 """The (name, text) of other source files that give context, with the most important last."""
 
 
-@dataclass(frozen=True, slots=True)
-class FimTokens:
+class FimTokens(Struct, frozen=True):
     """The FIM tokens of one model.
 
     `file` is the token before a file's name, or empty. `stop_ids` has the stop tokens, with `form.prefix` first.

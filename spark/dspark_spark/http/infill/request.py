@@ -5,9 +5,10 @@ the server replace a sampled token, which is how `n_indent` ends the text.
 """
 
 import re
-from dataclasses import dataclass, replace
+from copy import replace
 from typing import Annotated, Self
 
+from msgspec import Struct
 from pydantic import Field
 
 from dspark_spark.engine.api import TokenBan, TokenForcer
@@ -67,8 +68,7 @@ class InfillRequest(generation_fields.GenerationFields):
         return _IndentationForcer(fim_tokens, re.compile(rb"\n[ \t]{0,%d}\S" % (self.n_indent - 1)), self.n_indent)
 
 
-@dataclass(frozen=True, slots=True)
-class _IndentationForcer:
+class _IndentationForcer(Struct, frozen=True):
     """Forces a stop token at the first line with too little indentation.
 
     `dedent_pattern` matches the start of such a line. `line_start` holds the current line from its line break on, and

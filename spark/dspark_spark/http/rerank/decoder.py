@@ -5,8 +5,7 @@ roles `query` and `document`. Any other model gets the prompt on which Qwen3-Rer
 before the document, so that all documents share it in the prefix cache. `LabelReader` runs the prompts.
 """
 
-from dataclasses import dataclass
-
+from msgspec import Struct
 from starlette.requests import Request
 from starlette.responses import Response
 
@@ -32,8 +31,7 @@ _SAMPLE_DOCUMENT = "a"
 """A document of one token, for measuring the tokens of a prompt without its document."""
 
 
-@dataclass(frozen=True, slots=True)
-class DecoderReranker:
+class DecoderReranker(Struct, frozen=True):
     """The rerank routes of one language model."""
 
     labels: LabelReader

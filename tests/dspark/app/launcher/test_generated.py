@@ -4,7 +4,7 @@ import re
 import shutil
 import subprocess
 import sys
-from dataclasses import replace
+from copy import replace
 from itertools import pairwise
 
 import pytest

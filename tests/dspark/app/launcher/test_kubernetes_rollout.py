@@ -1,7 +1,7 @@
 """The decisions of a rollout in Kubernetes, without an API server. test_kubernetes.py runs whole rollouts."""
 
 import copy
-from dataclasses import replace
+from copy import replace
 from types import SimpleNamespace
 
 import pytest

@@ -4,7 +4,7 @@ import json
 import re
 import subprocess
 import sys
-from dataclasses import replace
+from copy import replace
 
 import pytest
 from typer.testing import CliRunner

@@ -1,6 +1,6 @@
 """Which of the planner's compromises are worth unloading another model."""
 
-from dataclasses import replace
+from copy import replace
 
 import pytest
 

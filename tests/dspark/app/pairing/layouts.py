@@ -1,6 +1,6 @@
 """A 27B on desktops, as the layout planner sees it."""
 
-from dataclasses import replace
+from copy import replace
 
 from dspark.app.pairing.compute.layouts import LayoutPlanner, MeasuredGuest
 from dspark.app.pairing.compute.model_sizes import LayoutObstacles, ModelSizes

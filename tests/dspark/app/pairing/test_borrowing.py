@@ -1,7 +1,7 @@
 """When start-up waits for a lender, with both machines in this process."""
 
 from contextlib import closing
-from dataclasses import replace
+from copy import replace
 from functools import partial
 
 import pytest

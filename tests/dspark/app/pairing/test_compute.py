@@ -4,7 +4,7 @@ import socket
 import ssl
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
-from dataclasses import replace
+from copy import replace
 from unittest import mock
 
 import pytest

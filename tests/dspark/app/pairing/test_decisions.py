@@ -1,7 +1,7 @@
 """The decisions of a server about its guests, on a clock and with outcomes that the test sets."""
 
 from collections import defaultdict
-from dataclasses import replace
+from copy import replace
 
 import pytest
 

@@ -5,7 +5,7 @@ import os
 import shutil
 import socket
 from contextlib import closing
-from dataclasses import replace
+from copy import replace
 from types import SimpleNamespace
 from unittest import mock
 

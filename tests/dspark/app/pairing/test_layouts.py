@@ -1,6 +1,6 @@
 """Which layout a server chooses for its guests, and the gain that it announces."""
 
-from dataclasses import replace
+from copy import replace
 from types import SimpleNamespace
 
 import pytest

@@ -1,7 +1,7 @@
 """A server whose model fits no single machine: what it waits for. The guests are mocks."""
 
 import socket
-from dataclasses import replace
+from copy import replace
 from unittest import mock
 
 import pytest

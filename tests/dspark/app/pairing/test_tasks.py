@@ -5,7 +5,7 @@ import shutil
 import socket
 import threading
 from contextlib import ExitStack, closing, suppress
-from dataclasses import replace
+from copy import replace
 from pathlib import Path
 from unittest import mock
 

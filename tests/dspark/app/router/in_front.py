@@ -12,7 +12,7 @@ requests, tools' images, dspark's errors and its header of ignored fields.
 """
 
 from contextlib import contextmanager
-from dataclasses import replace
+from copy import replace
 
 import httpx
 import pytest

@@ -1,6 +1,6 @@
 """The drafter in native passes against torch's network on the same weights, and the independence of its blocks."""
 
-from dataclasses import replace
+from copy import replace
 from itertools import pairwise
 from pathlib import Path
 from unittest.mock import Mock

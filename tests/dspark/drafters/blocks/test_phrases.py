@@ -3,7 +3,7 @@
 import lzma
 from array import array
 from collections import Counter
-from dataclasses import replace
+from copy import replace
 
 import numpy as np
 import pytest

@@ -14,7 +14,7 @@ All other weights are random and have little effect, but llama.cpp computes comp
 """
 
 import json
-from dataclasses import replace
+from copy import replace
 
 import numpy as np
 

@@ -4,7 +4,7 @@ pip install --no-deps --target DIR nemo-automodel==0.7.0
 PYTHONPATH=DIR pytest -m slow tests/dspark/drafters/deepseek_v4
 """
 
-from dataclasses import replace
+from copy import replace
 
 import numpy as np
 import pytest

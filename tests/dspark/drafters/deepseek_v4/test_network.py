@@ -3,7 +3,7 @@
 import importlib.util
 import inspect
 import sys
-from dataclasses import replace
+from copy import replace
 
 import numpy as np
 import pytest

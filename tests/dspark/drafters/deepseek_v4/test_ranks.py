@@ -1,6 +1,6 @@
 """Ranks that split experts and vocabulary draft what one rank drafts."""
 
-from dataclasses import replace
+from copy import replace
 
 import numpy as np
 import pytest

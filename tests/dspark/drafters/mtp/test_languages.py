@@ -1,6 +1,6 @@
 """An MTP head's shortlist follows the language of its request's text, as far as that pays for the model's sizes."""
 
-from dataclasses import replace
+from copy import replace
 
 import numpy as np
 import pytest

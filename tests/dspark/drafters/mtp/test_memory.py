@@ -1,6 +1,6 @@
 """The heads that `dspark serve` starts count in its memory."""
 
-from dataclasses import replace
+from copy import replace
 from types import SimpleNamespace
 
 import pytest

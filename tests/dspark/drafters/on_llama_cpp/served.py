@@ -2,7 +2,8 @@
 
 import json
 from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass, field, replace
+from copy import replace
+from dataclasses import dataclass, field
 from itertools import count
 from unittest.mock import patch
 

@@ -1,7 +1,7 @@
 """Where these drafters are found, where they are put, and what is refused."""
 
 import shutil
-from dataclasses import replace
+from copy import replace
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,7 @@
 """A companion file that dspark has chosen never makes a start fail, and the next choice follows an unusable one."""
 
 import shutil
-from dataclasses import replace
+from copy import replace
 from types import SimpleNamespace
 
 import gguf

@@ -1,7 +1,7 @@
 """The GGUFs of DSpark and DFlash on the packed engine: they draft as on llama.cpp, and are chosen as there."""
 
 import shutil
-from dataclasses import replace
+from copy import replace
 
 import numpy as np
 import pytest

@@ -5,7 +5,7 @@ and a build for a GPU, they force nothing.
 """
 
 import os
-from dataclasses import replace
+from copy import replace
 from pathlib import Path
 from types import SimpleNamespace
 

@@ -1,6 +1,6 @@
 """Drafts from a model with another tokenizer: of one that knows the text, and of a tiny one over the real wire."""
 
-from dataclasses import replace
+from copy import replace
 from functools import partial
 
 import numpy as np

@@ -1,7 +1,7 @@
 """Every engine transfers KV entries in blocks, through files and between caches, and frees a slot's memory."""
 
 import random
-from dataclasses import replace
+from copy import replace
 from functools import partial
 
 import numpy as np

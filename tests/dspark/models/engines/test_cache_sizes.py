@@ -6,7 +6,7 @@
 import multiprocessing
 import re
 from concurrent.futures import ProcessPoolExecutor
-from dataclasses import replace
+from copy import replace
 from pathlib import Path
 
 import psutil

@@ -1,7 +1,7 @@
 """Layers that keep only a window give the logits of layers that keep all, whatever is done to their slots."""
 
 import random
-from dataclasses import replace
+from copy import replace
 
 import numpy as np
 import pytest

@@ -3,7 +3,7 @@
 import json
 import shutil
 from contextlib import nullcontext
-from dataclasses import replace
+from copy import replace
 
 import numpy as np
 import pytest

@@ -6,7 +6,7 @@ patch is applied when the process imports the fault's module, so that the order 
 
 import os
 import sys
-from dataclasses import replace
+from copy import replace
 from importlib.machinery import PathFinder
 
 FAULT_VARIABLE = "DSPARK_TEST_PLANTED_FAULT"

@@ -12,7 +12,7 @@ import threading
 import time
 from concurrent.futures import Future
 from contextlib import contextmanager
-from dataclasses import replace
+from copy import replace
 from types import SimpleNamespace
 
 import numpy as np

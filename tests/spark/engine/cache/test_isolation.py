@@ -4,7 +4,7 @@ Depths are fixed: the planner's rates and times are those of the whole server.
 """
 
 import random
-from dataclasses import replace
+from copy import replace
 
 import pytest
 

@@ -1,7 +1,7 @@
 """A target with a recurrent state in the engine. It raises at any breach of its contract, and every text is checked."""
 
 import random
-from dataclasses import replace
+from copy import replace
 from itertools import count
 from unittest.mock import Mock
 

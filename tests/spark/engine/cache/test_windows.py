@@ -2,7 +2,7 @@
 
 import random
 from contextlib import contextmanager
-from dataclasses import replace
+from copy import replace
 from unittest.mock import Mock, patch
 
 import pytest

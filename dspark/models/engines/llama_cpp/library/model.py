@@ -9,8 +9,8 @@ import ctypes
 import weakref
 from collections.abc import Callable, Sequence
 from contextlib import nullcontext
+from copy import replace
 from ctypes import c_void_p
-from dataclasses import replace
 from pathlib import Path
 from typing import Any
 

@@ -13,7 +13,8 @@ copy.
 
 import zlib
 from collections import defaultdict
-from dataclasses import dataclass
+
+from msgspec import Struct
 
 from dspark.models.engines.llama_cpp.rpc import wire
 from dspark.models.engines.llama_cpp.rpc.wire import RpcChannel, RpcCommand
@@ -29,8 +30,7 @@ _MIN_SIZE_CLASS_BYTES = 1 << 15
 """The smallest size class. It keeps the total number of slots below `wire.GRAPH_CACHE_MAX`."""
 
 
-@dataclass(frozen=True, slots=True)
-class _Graph:
+class _Graph(Struct, frozen=True):
     size_class_bytes: int
     compressed_body: bytes
     output_requests: list[bytes]

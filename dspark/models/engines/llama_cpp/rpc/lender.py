@@ -18,9 +18,10 @@ import threading
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
+
+from msgspec import Struct
 
 from dspark import system
 from dspark.models.engines.device import RAM
@@ -37,8 +38,7 @@ START_TIMEOUT_S = 55.0
 _CHUNK_BYTES = 1 << 20
 
 
-@dataclass(frozen=True, slots=True)
-class LenderSettings:
+class LenderSettings(Struct, frozen=True):
     threads: int
     folder: Path
     """The folder in which received weights are cached."""

@@ -1,6 +1,6 @@
 """A KV cache on llama.cpp whose every pass is compared with a plain pass over the same text."""
 
-from dataclasses import replace
+from copy import replace
 
 import numpy as np
 

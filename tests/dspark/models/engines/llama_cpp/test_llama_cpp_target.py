@@ -1,7 +1,7 @@
 """llama.cpp behind `Target`: whatever is done to a slot, its logits are those of its text in a fresh cache."""
 
 import random
-from dataclasses import replace
+from copy import replace
 
 import numpy as np
 import pytest

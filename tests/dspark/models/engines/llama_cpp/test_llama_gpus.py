@@ -3,7 +3,7 @@
 import math
 import re
 import shutil
-from dataclasses import replace
+from copy import replace
 from pathlib import Path
 from unittest.mock import patch
 

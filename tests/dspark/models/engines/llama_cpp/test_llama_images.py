@@ -3,7 +3,7 @@
 import json
 import random
 import shutil
-from dataclasses import replace
+from copy import replace
 from functools import cache, partial
 from unittest import mock
 

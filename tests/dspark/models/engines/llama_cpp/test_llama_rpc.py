@@ -8,7 +8,7 @@ import subprocess
 import sys
 import threading
 from contextlib import closing, contextmanager, suppress
-from dataclasses import replace
+from copy import replace
 from types import SimpleNamespace
 
 import numpy as np

@@ -4,7 +4,7 @@ import itertools
 import logging
 import sys
 import tempfile
-from dataclasses import replace
+from copy import replace
 from pathlib import Path
 
 import torch

@@ -1,6 +1,6 @@
 """Packed targets with Qwen4's arithmetic and random weights, which need neither files nor torch."""
 
-from dataclasses import replace
+from copy import replace
 from functools import cache
 
 import numpy as np

@@ -1,6 +1,6 @@
 """Whole passes in Q4_K_M, with matrices of unlike widths and more rows than a thread keeps close at a time."""
 
-from dataclasses import replace
+from copy import replace
 
 import numpy as np
 import pytest

@@ -1,6 +1,6 @@
 """An 8-bit KV cache stays precise where a few channels of the keys are far larger than the others."""
 
-from dataclasses import replace
+from copy import replace
 from unittest.mock import patch
 
 import numpy as np

@@ -1,6 +1,6 @@
 """The compiled pass's attention over several spans, where bundles of queries share one reading of the KV cache."""
 
-from dataclasses import replace
+from copy import replace
 
 import numpy as np
 import pytest

@@ -1,7 +1,7 @@
 """The gated delta rule in the compiled pass: what was taken back, replayed or restored changes no bit of a row."""
 
 import random
-from dataclasses import replace
+from copy import replace
 from functools import cache
 
 import numpy as np

@@ -1,6 +1,6 @@
 """Experts, sinks and heads that differ by layer in the compiled pass: a row's bits, and the rows of the cache."""
 
-from dataclasses import replace
+from copy import replace
 
 import numpy as np
 import pytest

@@ -1,6 +1,6 @@
 """Image embeddings in the packed pass, held to transformers: M-RoPE for Qwen, attention within an image for Gemma."""
 
-from dataclasses import replace
+from copy import replace
 
 import numpy as np
 import pytest

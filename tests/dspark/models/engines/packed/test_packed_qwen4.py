@@ -1,7 +1,7 @@
 """Qwen4 in the compiled pass: drafts, batches, threads, copies and restores change no bit of a row."""
 
 import random
-from dataclasses import replace
+from copy import replace
 
 import numpy as np
 import pytest

@@ -3,7 +3,7 @@
 import ctypes
 import multiprocessing
 import weakref
-from dataclasses import replace
+from copy import replace
 from pathlib import Path
 
 import numpy as np

@@ -1,6 +1,6 @@
 """Sliding windows in the compiled pass, together with every other departure from a Llama."""
 
-from dataclasses import replace
+from copy import replace
 
 import numpy as np
 import pytest

@@ -3,7 +3,7 @@
 import ctypes
 import shutil
 import subprocess
-from dataclasses import replace
+from copy import replace
 
 import gguf
 import numpy as np
