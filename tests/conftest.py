@@ -182,8 +182,8 @@ def tiny_endpoint(packed_pair: TinyPair, tiny_worker: LocalWorker) -> Iterator[R
 
 
 def run_endpoint(pair: TinyPair, worker: str | None, speculative: str) -> Iterator[RunningEndpoint]:
-    from dspark.app.options.settings import ModelOptions
     from dspark.app.serving import standalone
+    from dspark.startup.settings import ModelOptions
     from dspark_spark.engine.async_engine import EngineBridge
     from dspark_spark.http import EndpointSettings, build_app, make_server
 

@@ -19,13 +19,13 @@ import typer
 from dspark import __version__, system
 from dspark.app import interrupts, laboratory
 from dspark.app.options import help_pages
-from dspark.app.options.common import Engine, Json, validate_device
 from dspark.errors import DeviceFailedError, GroupBrokenError, HungError, UserError
 from dspark.process.children import handover, link
 from dspark.process.files import temporary_folder
 from dspark.process.installation import packages
 from dspark.process.memory import garbage
 from dspark.process.output import logs, streams
+from dspark.startup.settings.common import Engine, Json, validate_device
 
 if TYPE_CHECKING:
     from dspark.app.serving.endpoints import Transport
@@ -199,7 +199,7 @@ def doctor(
 
     if memory is not None or gpu_memory is not None:
         from dspark.app.doctor import model_doctor, planning
-        from dspark.app.options.settings import ModelOptions
+        from dspark.startup.settings import ModelOptions
 
         if model is None:
             raise typer.BadParameter("name the model to plan for, as in `dspark doctor MODEL --memory 24G`")

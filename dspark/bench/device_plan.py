@@ -10,12 +10,12 @@ import shutil
 from dataclasses import dataclass
 
 from dspark.app.doctor.checks import DoctorCheck, list_torch_checks
-from dspark.app.options.common import DEFAULT_TARGET
 from dspark.errors import UserError
 from dspark.hub import model_names, wrong_names
 from dspark.hub.stores import ModelStore
 from dspark.models.engines.engine import AUTO, LLAMA
 from dspark.process.installation import packages
+from dspark.startup.settings.common import DEFAULT_TARGET
 
 VLLM_TARGET = "HuggingFaceTB/SmolLM2-135M-Instruct"
 GGUF_TARGET = "HuggingFaceTB/SmolLM2-1.7B-Instruct-GGUF"

@@ -17,7 +17,6 @@ from statistics import median
 
 from dspark import __version__, native, system
 from dspark.app.doctor.checks import DoctorVerdict
-from dspark.app.options.settings import HttpOptions, ModelOptions
 from dspark.app.serving import cores, default_pair, model_setup, process_setup
 from dspark.bench import model_runs
 from dspark.bench.isolation import CrashError, call_isolated, log_from_child
@@ -35,6 +34,7 @@ from dspark.native import step_library
 from dspark.process.hardware import topology
 from dspark.process.memory.host_memory import free_bytes
 from dspark.process.output.tables import Rows, as_markdown
+from dspark.startup.settings import HttpOptions, ModelOptions
 
 PROMPT_TOKENS = 128
 SERIAL_NOTE = "The serial time is the part of a step with drafts that lies outside the passes of both models."

@@ -15,7 +15,6 @@ from typing import Any, cast
 
 import numpy as np
 
-from dspark.app.options.settings import ModelOptions
 from dspark.app.serving import cores, model_setup, process_setup
 from dspark.bench.isolation import log_from_child
 from dspark.bench.report import milliseconds, repeat_for
@@ -32,6 +31,7 @@ from dspark.models.text.tokenizer import ChatTokenizer
 from dspark.native import step_library
 from dspark.process.installation import packages
 from dspark.process.memory.host_memory import free_bytes
+from dspark.startup.settings import ModelOptions
 from dspark.targets.source import open_target
 
 PLAIN = "plain"

@@ -6,7 +6,7 @@ from typing import Annotated
 
 import typer
 
-from dspark.app.options.common import Json, Target
+from dspark.startup.settings.common import Json, Target
 
 
 def bench_offline(

@@ -190,9 +190,9 @@ def dspark_child(name: str, words: Sequence[str], ready_prefix: str, program: Pa
 
 def download_models(target: str, speculative: str) -> ModelPair:
     """Download target and drafter, which servers in network namespaces could not reach. Raises UserError."""
-    from dspark.app.options.settings import ModelOptions
     from dspark.app.serving import model_setup
     from dspark.startup import steps
+    from dspark.startup.settings import ModelOptions
     from dspark.startup.speculative import parse
 
     described_target = model_setup.describe(ModelOptions(target=target))

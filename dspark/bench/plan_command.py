@@ -7,9 +7,9 @@ import typer
 from typer import Option
 
 from dspark.app import laboratory
-from dspark.app.options.common import DEFAULT_SPECULATIVE, Device, Dtype, Json, Speculative, Target, Threads
-from dspark.app.options.settings import DraftingOptions
 from dspark.app.serving import standalone, worker_setup
+from dspark.startup.settings import DraftingOptions
+from dspark.startup.settings.common import DEFAULT_SPECULATIVE, Device, Dtype, Json, Speculative, Target, Threads
 
 
 def bench_plan(

@@ -11,7 +11,8 @@ from typing import Annotated
 import typer
 
 from dspark.app import laboratory
-from dspark.app.options.common import (
+from dspark.bench.options import AdaptiveDepth, Cases, Prompts, PromptSet, progress, repetitions_option, split_options
+from dspark.startup.settings.common import (
     DEFAULT_SPECULATIVE,
     Device,
     Dtype,
@@ -22,7 +23,6 @@ from dspark.app.options.common import (
     Target,
     Threads,
 )
-from dspark.bench.options import AdaptiveDepth, Cases, Prompts, PromptSet, progress, repetitions_option, split_options
 
 _LinkMs = Annotated[
     str,

@@ -30,7 +30,6 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from dspark.app.options.common import DEFAULT_SPECULATIVE, DEFAULT_TARGET
 from dspark.bench.cases import TARGET_ONLY, WARM_UP_TOKENS
 from dspark.bench.metrics_reading import MetricsReading
 from dspark.bench.peer_servers import NO_DRAFTS, ComparedCapacity, DsparkServer, download_models
@@ -41,6 +40,7 @@ from dspark.bench.traffic_report import TARGET_ALONE, TODAY
 from dspark.errors import UserError
 from dspark.hub import hub
 from dspark.process import http_client
+from dspark.startup.settings.common import DEFAULT_SPECULATIVE, DEFAULT_TARGET
 from dspark.training.api_requests import RESPONSES, ApiRequest
 from dspark.training.request_file import RequestFileFindings, distinct_first_requests, read_request_file
 

@@ -11,11 +11,11 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from dspark.app.options import help_pages
-from dspark.app.options.common import Json, Target
-from dspark.app.options.settings import LinkOptions
 from dspark.app.serving import cores, link_keys
 from dspark.conformance import wire_commands
 from dspark.conformance.wrong_usage import ConformanceGroup
+from dspark.startup.settings import LinkOptions
+from dspark.startup.settings.common import Json, Target
 
 if TYPE_CHECKING:
     from dspark_proto.conformance import Peer

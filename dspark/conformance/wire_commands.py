@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
 
-from dspark.app.options.common import Json
+from dspark.startup.settings.common import Json
 
 if TYPE_CHECKING:
     from dspark_proto.capture.middle import Fault

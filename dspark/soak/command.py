@@ -7,7 +7,7 @@ from typing import Annotated
 
 import typer
 
-from dspark.app.options import common
+from dspark.startup.settings import common
 
 
 def register(app: typer.Typer) -> None:

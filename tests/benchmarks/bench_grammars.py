@@ -20,7 +20,6 @@ from contextlib import ExitStack, contextmanager
 from itertools import count, cycle, islice
 from pathlib import Path
 
-from dspark.app.options.common import DEFAULT_SPECULATIVE
 from dspark.bench.against import other_build
 from dspark.bench.json_prompts import SCHEMA_BY_QUESTION, SCHEMAS
 from dspark.bench.peer_servers import ComparedCapacity, DsparkServer
@@ -28,6 +27,7 @@ from dspark.bench.record import pooled, pooled_ratio
 from dspark.bench.runner import BenchRunner
 from dspark.bench.streamed_completions import call
 from dspark.process import http_client
+from dspark.startup.settings.common import DEFAULT_SPECULATIVE
 
 STREAM_COUNTS = (1, 8)
 TOOL_COUNTS = (20, 200)

@@ -47,11 +47,11 @@ from typing import NamedTuple
 
 import httpx
 
-from dspark.app.options.common import DEFAULT_TARGET
 from dspark.bench.processes import RestartableProcess, process_tree
 from dspark.hub import hub
 from dspark.models.files.gguf_source import find_block
 from dspark.process.output.tables import as_columns
+from dspark.startup.settings.common import DEFAULT_TARGET
 from dspark.targets.source import open_target
 from dspark_spark.engine.settings import EngineSettings
 from dspark_spark.monitoring import pool_view

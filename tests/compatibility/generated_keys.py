@@ -7,8 +7,8 @@ from pathlib import Path
 from unittest.mock import patch
 
 from dspark.app.launcher import generated_keys
-from dspark.app.options.settings import HttpOptions
 from dspark.app.serving.access import ensure_api_key
+from dspark.startup.settings import HttpOptions
 
 ARCHIVE = "generated-keys.tar.gz"
 """It is a tar file, because git does not keep a file private."""

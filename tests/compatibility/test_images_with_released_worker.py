@@ -7,8 +7,8 @@ from random import Random
 
 import pytest
 
-from dspark.app.options.settings import DecodingOptions, ModelOptions
 from dspark.app.serving import model_setup, verifier_setup
+from dspark.startup.settings import DecodingOptions, ModelOptions
 from dspark_spark.engine.api import GenerateRequest, SamplingParams
 from tests.compatibility.record_wire import started, unpack_release
 from tests.lab.differential.models import MODELS

@@ -7,10 +7,10 @@ import typer
 from typer.testing import CliRunner
 
 from dspark.app import cli, console
-from dspark.app.options.settings import HttpOptions, ModelOptions
 from dspark.app.serving import endpoints, process_setup
 from dspark.app.serving.default_pair import TARGET, choose
 from dspark.errors import UserError
+from dspark.startup.settings import HttpOptions, ModelOptions
 from dspark.startup.speculative import DEFAULT_DRAFTER, EMBEDDED_DRAFTER
 from tests.e2e.served_model import serving
 
@@ -42,7 +42,7 @@ def test_only_a_model_that_nobody_named_is_quantised(words, target, quantization
 
     monkeypatch.chdir(tmp_path)
     (tmp_path / "options.yaml").write_text("target: filed")
-    monkeypatch.setattr("dspark.app.options.settings.LogOptions.start", lambda *_: None)
+    monkeypatch.setattr("dspark.startup.settings.LogOptions.start", lambda *_: None)
     monkeypatch.setattr(endpoints, "open_endpoint", lambda http, **_: endpoints.BoundEndpoint(http, []))
     monkeypatch.setattr("dspark.app.roles.public.register", lambda request, endpoint, target: endpoint)
     monkeypatch.setattr("dspark.hub.hub._cached", lambda *_: tmp_path)

@@ -27,7 +27,7 @@ SHORT = ("--max-tokens", "12", "--temperature", "0")
 def state(monkeypatch, tmp_path):
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
     monkeypatch.setenv("OMP_NUM_THREADS", "1")
-    monkeypatch.setattr("dspark.app.options.settings.LogOptions.start", lambda *_: None)
+    monkeypatch.setattr("dspark.startup.settings.LogOptions.start", lambda *_: None)
     monkeypatch.setattr("dspark.app.commands.cluster._answers", lambda url: False)  # the default port is not ours
     yield
     for instance in registry.running():

@@ -23,11 +23,11 @@ import pytest
 import zmq
 from openai import OpenAI
 
-from dspark.app.options.settings import HttpOptions, ModelOptions
 from dspark.app.serving import standalone
 from dspark.app.serving.endpoints import ready_lines
 from dspark.app.serving.local_worker import LocalWorker, stop_all
 from dspark.random_models.tiny_pair import write_drafter
+from dspark.startup.settings import HttpOptions, ModelOptions
 from dspark_spark.build import LoadedVerifier
 from dspark_spark.engine.runner import EngineRunner
 from tests.conftest import RunningEndpoint, TinyPair, run_endpoint, worker_arguments

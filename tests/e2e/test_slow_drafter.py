@@ -5,8 +5,8 @@ import os
 
 import pytest
 
-from dspark.app.options.settings import DecodingOptions, ModelOptions
 from dspark.app.serving import model_setup, verifier_setup, worker_setup
+from dspark.startup.settings import DecodingOptions, ModelOptions
 from dspark_spark.requests.defaults import SamplingDefaults
 from tests.dspark.drafters.on_llama_cpp.served import Served
 from tests.support.processes import wait_until

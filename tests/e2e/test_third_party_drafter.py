@@ -10,9 +10,9 @@ import pytest
 from typer.testing import CliRunner
 
 from dspark.app.cli import app
-from dspark.app.options.settings import ModelOptions
 from dspark.app.serving import standalone
 from dspark.errors import UserError
+from dspark.startup.settings import ModelOptions
 from dspark_proto.conformance import facts_from_file
 from tests.conftest import run_endpoint
 

@@ -7,9 +7,9 @@ import typer.main
 
 from dspark import system
 from dspark.app import cli, systems
-from dspark.app.options.settings import ParallelismOptions
 from dspark.app.serving.placement import place
 from dspark.errors import UserError
+from dspark.startup.settings import ParallelismOptions
 from tests.platforms.windows.sources import EVERYWHERE, ROOT
 
 OF_ONE_SYSTEM = re.compile(

@@ -8,12 +8,12 @@ from typing import Any
 
 import pytest
 
-from dspark.app.options.settings import HttpOptions
 from dspark.app.pairing.network import discovery
 from dspark.app.serving import connect_hint, default_pair
 from dspark.app.serving.endpoints import announce
 from dspark.errors import UserError
 from dspark.native import step_library
+from dspark.startup.settings import HttpOptions
 from dspark_proto.transports import Security
 from dspark_proto.transports.endpoint import completed
 from dspark_workers.server import WorkerSettings, _listen

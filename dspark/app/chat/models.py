@@ -18,8 +18,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from dspark.app.chat.client import ChatClient
 from dspark.app.chat.saved_format import ChatFileRecord
 from dspark.app.instances import registry
-from dspark.app.options.common import DEFAULT_TARGET
 from dspark.errors import UserError
+from dspark.startup.settings.common import DEFAULT_TARGET
 
 if TYPE_CHECKING:
     from dspark.hub.model_names import ResolvedName

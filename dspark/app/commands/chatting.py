@@ -23,9 +23,9 @@ from dspark.app.installing import offer
 from dspark.app.instances import children, loaded_model, registry
 from dspark.app.instances.log_view import POLL_S
 from dspark.app.options import help_pages
-from dspark.app.options.common import DEFAULT_URL, complete_model, validate_device
 from dspark.errors import UserError
 from dspark.process.access.api_keys import key_to_send, read_key_variable_to_send
+from dspark.startup.settings.common import DEFAULT_URL, complete_model, validate_device
 from dspark_proto.transports import settings_files
 
 if TYPE_CHECKING:

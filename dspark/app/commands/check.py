@@ -11,10 +11,10 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from dspark.app.options import binding, common
-from dspark.app.options.settings import LinkOptions
+from dspark.app.options import binding
 from dspark.app.serving import link_keys
 from dspark.errors import UserError
+from dspark.startup.settings import LinkOptions, common
 
 if TYPE_CHECKING:
     from dspark.app.diagnostics.worker_check import WorkerCheckReport

@@ -18,8 +18,8 @@ from dspark import system
 from dspark.app import systems
 from dspark.app.instances import control as servers
 from dspark.app.instances import registry
-from dspark.app.options.common import DEFAULT_URL, Json
 from dspark.errors import UserError
+from dspark.startup.settings.common import DEFAULT_URL, Json
 
 if TYPE_CHECKING:
     from dspark.app.launcher.cluster import ClusterSpec

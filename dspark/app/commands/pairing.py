@@ -14,9 +14,9 @@ import typer
 from dspark.app import console
 from dspark.app.console import say
 from dspark.app.options import binding, llama_options
-from dspark.app.options.common import Json
-from dspark.app.options.settings import LendOptions, LogOptions, ModelOptions
 from dspark.errors import UserError
+from dspark.startup.settings import LendOptions, LogOptions, ModelOptions
+from dspark.startup.settings.common import Json
 
 if TYPE_CHECKING:
     from dspark.app.pairing.network.addresses import HostAddress

@@ -12,7 +12,7 @@ from typing import Annotated
 import typer
 from typer import Option
 
-from dspark.app.options.common import Json
+from dspark.startup.settings.common import Json
 
 _REPORT_TEMPLATE = """\
 with drafts     {tok_s:,.0f} tokens/s, {session_tok_s:,.1f} a request, {tokens_per_step:.2f} a step

@@ -13,20 +13,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from dspark.app.options import binding, common, conflicts
-from dspark.app.options.settings import (
-    AnswerMemoryOptions,
-    DecodingOptions,
-    DraftingOptions,
-    HttpOptions,
-    JoiningOptions,
-    LinkOptions,
-    LogOptions,
-    ModelOptions,
-    ParallelismOptions,
-    SpeculativeShorthands,
-    WorkerHttp,
-)
+from dspark.app.options import binding, conflicts
 from dspark.app.roles import choice, single
 from dspark.app.roles.request import (
     ModelName,
@@ -53,6 +40,20 @@ from dspark.models.config import EmbeddingModelError
 from dspark.models.files import kept_files
 from dspark.process.children.link import end_with_parent
 from dspark.process.health import progress
+from dspark.startup.settings import (
+    AnswerMemoryOptions,
+    DecodingOptions,
+    DraftingOptions,
+    HttpOptions,
+    JoiningOptions,
+    LinkOptions,
+    LogOptions,
+    ModelOptions,
+    ParallelismOptions,
+    SpeculativeShorthands,
+    WorkerHttp,
+    common,
+)
 from dspark.startup.worker_origin import WorkerOrigin
 from dspark_proto.transports.endpoint import completed
 

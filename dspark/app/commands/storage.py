@@ -9,9 +9,9 @@ from typing import Annotated, Any
 import typer
 
 from dspark.app.options import help_pages
-from dspark.app.options.common import Json
 from dspark.app.serving import default_pair
 from dspark.errors import UserError
+from dspark.startup.settings.common import Json
 
 
 class _PassThrough(help_pages.PlainHelpCommand):

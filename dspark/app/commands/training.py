@@ -12,9 +12,9 @@ import typer
 
 from dspark.app import console
 from dspark.app.options import binding
-from dspark.app.options.common import AllowZeroWeights, Device, Quantization, Target, Threads, json_text
 from dspark.app.serving import standalone
 from dspark.process.hardware import device_health
+from dspark.startup.settings.common import AllowZeroWeights, Device, Quantization, Target, Threads, json_text
 
 
 def register(app: typer.Typer) -> None:

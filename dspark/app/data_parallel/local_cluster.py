@@ -25,10 +25,10 @@ from dspark.app.launcher.cluster import (
     ServiceSpec,
 )
 from dspark.app.launcher.role_commands import ClusterLayout, HostSite, RoleCommand
-from dspark.app.options.settings import HttpOptions, LogOptions
 from dspark.app.router import control
 from dspark.process.access.api_keys import key_digests
 from dspark.process.children import child_processes
+from dspark.startup.settings import HttpOptions, LogOptions
 
 HOST = "this machine"
 _NO_DEADLINE_S = 7 * 24 * 3600

@@ -5,8 +5,8 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from dspark.app.data_parallel.shares import ReplicaShare
-from dspark.app.options.settings import JoiningOptions, ModelOptions
 from dspark.models.engines.engine import AUTO_LAYERS
+from dspark.startup.settings import JoiningOptions, ModelOptions
 
 
 def replica_arguments(

@@ -18,7 +18,6 @@ from dspark import system
 from dspark.app.console import say
 from dspark.app.data_parallel.shares import ReplicaShare, divide_cores, divide_gpus, divide_llama_gpus
 from dspark.app.instances import children, lifetime
-from dspark.app.options.settings import LogOptions, ModelOptions
 from dspark.app.serving import model_setup, process_setup
 from dspark.app.serving.placement import RankPlacement
 from dspark.errors import UserError
@@ -33,6 +32,7 @@ from dspark.process.installation import packages
 from dspark.process.memory import host_memory
 from dspark.process.output import streams
 from dspark.startup.request import AUTO
+from dspark.startup.settings import LogOptions, ModelOptions
 from dspark.startup.worker_origin import WorkerOrigin
 
 

@@ -9,7 +9,6 @@ from copy import replace
 
 from dspark.app.doctor.machine import MachineDiagnosis
 from dspark.app.options import llama_options
-from dspark.app.options.settings import ModelOptions
 from dspark.app.serving import model_setup, process_setup
 from dspark.errors import UserError
 from dspark.models.engines.device import EngineDevice
@@ -19,6 +18,7 @@ from dspark.startup import encoder_choice, steps
 from dspark.startup.memory_use import GIB, MARGIN_BYTES, MemoryAmount
 from dspark.startup.pair import ModelPair
 from dspark.startup.plan import MemoryPlan
+from dspark.startup.settings import ModelOptions
 from dspark.startup.speculative import SpeculativeConfig
 from dspark.targets.source import GgufSource, locate
 

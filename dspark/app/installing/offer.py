@@ -10,12 +10,12 @@ from copy import replace
 
 from dspark import system
 from dspark.app.instances import head_start
-from dspark.app.options.common import DEFAULT_TARGET
-from dspark.app.options.settings import ModelOptions
 from dspark.errors import UserError
 from dspark.models.engines.engine import AUTO, AUTO_LAYERS, LLAMA
 from dspark.process.hardware import nvidia
 from dspark.process.installation import packages
+from dspark.startup.settings import ModelOptions
+from dspark.startup.settings.common import DEFAULT_TARGET
 
 
 def offer_for_model(model: str | None) -> list[str]:

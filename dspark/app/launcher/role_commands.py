@@ -25,13 +25,13 @@ from dspark.app.launcher.cluster import (
     ReplicaSpec,
     ServiceSpec,
 )
-from dspark.app.options.settings.endpoint import SHUTDOWN_TIMEOUT_VARIABLE
 from dspark.app.router import control
 from dspark.app.serving import host_share
 from dspark.app.serving.ports import INHERITED_PORT_VARIABLE
 from dspark.errors import UserError
 from dspark.process.hardware import nvidia
 from dspark.startup.capacity import WORKER_SLOTS
+from dspark.startup.settings.endpoint import SHUTDOWN_TIMEOUT_VARIABLE
 from dspark_proto.transports.endpoint import Address
 from dspark_spark.requests import router_protocol
 

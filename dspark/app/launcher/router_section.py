@@ -9,8 +9,8 @@ from collections.abc import Collection, Mapping
 from dspark.app.launcher.cluster import NO_MOVE_STREAMS_FLAG, ROUTER, ServiceSpec
 from dspark.app.launcher.file_section import FileSection, checked_listen_host, checked_name
 from dspark.app.launcher.offers import given_names
-from dspark.app.options.settings import HttpOptions
 from dspark.app.router.control import ACCESS_FLAGS, LIMIT_FLAGS
+from dspark.startup.settings import HttpOptions
 
 MAX_ROUTERS = 64
 

@@ -16,12 +16,12 @@ from typing import Any, get_args, get_type_hints
 from dspark.app.launcher.cluster import KEY_FILES, SPARK, VLLM, WORKER, ClusterSpec, ServiceSpec
 from dspark.app.launcher.generated_keys import is_generated
 from dspark.app.options import conflicts, llama_options
-from dspark.app.options.settings import LinkOptions, ModelOptions
 from dspark.app.serving import endpoints, link_keys, process_setup
 from dspark.errors import UserError
 from dspark.models.engines import register
 from dspark.models.engines.engine import AUTO, LLAMA, PACKED, ModelEngineOptions
 from dspark.process.access.api_keys import read_api_keys
+from dspark.startup.settings import LinkOptions, ModelOptions
 
 NO_SUCH_FILE = "no such file on this host: give the path of a file, never the secret itself"
 """The error for a missing key file. It omits the file's name, which may be the secret itself by mistake."""

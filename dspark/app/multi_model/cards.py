@@ -19,9 +19,10 @@ from dspark.app.instances import served_models
 from dspark.app.multi_model.model_server import ModelServer
 from dspark.app.multi_model.offered_model import OfferedModel
 from dspark.app.multi_model.pool import ModelPool, PooledModel
-from dspark.app.options import binding, common
+from dspark.app.options import binding
 from dspark.startup.layout import PREFERRED_CONTEXT_TOKENS
 from dspark.startup.model_summary import DEFAULT_EMBEDDING_CONTEXT_TOKENS
+from dspark.startup.settings import common
 from dspark_spark.http.service import ENCODER_ARCHITECTURES
 
 

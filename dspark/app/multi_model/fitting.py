@@ -9,7 +9,6 @@ from copy import replace
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from dspark.app.options.settings import ModelOptions
 from dspark.app.serving import model_setup, process_setup
 from dspark.app.serving.placement import RankPlacement
 from dspark.errors import UserError
@@ -22,6 +21,7 @@ from dspark.startup.memory_use import GIB, MemoryAmount
 from dspark.startup.pair import ModelPair
 from dspark.startup.plan import ContextLimit, MemoryPlan
 from dspark.startup.request import AUTO
+from dspark.startup.settings import ModelOptions
 from dspark.startup.worker_origin import WorkerOrigin
 
 

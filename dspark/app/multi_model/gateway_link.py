@@ -21,9 +21,9 @@ from typing import TYPE_CHECKING, Any
 
 from dspark.app.forwarding.exchange import LOOPBACK
 from dspark.app.multi_model.options import ACCESS_OPTIONS
-from dspark.app.options.settings import HttpOptions
 from dspark.process.children import child_processes, link
 from dspark.process.memory import host_memory
+from dspark.startup.settings import HttpOptions
 
 if TYPE_CHECKING:
     from starlette.types import ASGIApp, Receive, Scope, Send

@@ -25,12 +25,12 @@ from dspark.app import console
 from dspark.app.instances import head_start
 from dspark.app.multi_model import forwarding, load_progress
 from dspark.app.multi_model.discovery import OfferedModel
-from dspark.app.options.settings import JoiningOptions
 from dspark.hub.stores import STORED_TARGET_VARIABLE
 from dspark.process.children import handover
 from dspark.process.health import progress
 from dspark.process.memory import host_memory
 from dspark.process.output import logs
+from dspark.startup.settings import JoiningOptions
 from dspark_proto.transports.settings_files import SettingsFile
 
 STOP_TIMEOUT_S = 30.0

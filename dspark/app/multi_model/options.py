@@ -14,8 +14,8 @@ import typer
 from typer import Option
 
 from dspark.app.options import binding, conflicts
-from dspark.app.options.settings import LogOptions
 from dspark.errors import UserError
+from dspark.startup.settings import LogOptions
 
 NEVER = -1  # the value of --sleep-idle-seconds that keeps models loaded
 

@@ -1,1 +1,1 @@
-"""Declares the options of commands, and reads them from the command line and from files."""
+"""Reads the options of commands from the command line and from files."""

@@ -1,4 +1,4 @@
-"""Turns the dataclasses of `settings` into command-line options and `--config` keys, and back into command lines.
+"""Turns the dataclasses of `dspark.startup.settings` into options and `--config` keys, and back into command lines.
 
 So each option is declared once, for all commands, files and child processes. Such a dataclass is a *group*, and each
 field's annotation declares a typer option. A *bundle* is a dataclass of several groups and options. `AUTO` marks a
@@ -17,14 +17,13 @@ import typer
 
 from dspark.app.options import aliases, command_line
 from dspark.startup.request import AUTO, Auto
+from dspark.startup.settings.common import PARSED_AUTO
 
 if TYPE_CHECKING:
     from _typeshed import DataclassInstance
 
     from dspark.app.options.config_file import ConfigValue
 
-PARSED_AUTO = "parsed_auto"
-"""A key in a field's metadata. Its value is what the option's parser returns for `auto`, if that is not None."""
 MODEL_SECTIONS = "dspark.model_sections"
 """A key in `context.meta`. Its value is the sections under `models` in the --config of `dspark serve`."""
 

@@ -8,8 +8,8 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from dspark.app.options.settings import JoiningOptions
 from dspark.errors import UserError
+from dspark.startup.settings import JoiningOptions
 
 Values = Mapping[str, Any]
 """The values of a command's parameters by their names, parsed or as a file has them. Unset ones may be absent."""

@@ -2,8 +2,8 @@
 
 from copy import replace
 
-from dspark.app.options.settings import ModelOptions
 from dspark.models.engines.engine import AUTO_LAYERS
+from dspark.startup.settings import ModelOptions
 
 EVERY_LAYER = 9999
 """The value of --n-cpu-moe for which --cpu-moe is short."""

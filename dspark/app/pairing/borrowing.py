@@ -21,7 +21,6 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from dspark.app.console import say
-from dspark.app.options.settings import JoiningOptions, ModelOptions
 from dspark.app.pairing.network.host import GuestState, PairingHost
 from dspark.app.pairing.network.ports import FIRST_CONNECT_TIMEOUT_S
 from dspark.app.serving import model_setup
@@ -34,6 +33,7 @@ from dspark.models.engines.llama_cpp import llama_install
 from dspark.models.engines.llama_cpp.rpc import servers
 from dspark.startup import memory, spread
 from dspark.startup.memory_use import GIB
+from dspark.startup.settings import JoiningOptions, ModelOptions
 from dspark_proto.join.messages import MEMORY
 
 if TYPE_CHECKING:

@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING
 
 from dspark.app import interrupts
 from dspark.app.console import say
-from dspark.app.options.settings import JoiningOptions
 from dspark.errors import UserError
+from dspark.startup.settings import JoiningOptions
 
 if TYPE_CHECKING:
     from dspark.app.pairing.network.addresses import HostAddress

@@ -19,7 +19,6 @@ from typing import TYPE_CHECKING
 
 from dspark import __version__
 from dspark.app.console import say
-from dspark.app.options.settings import ModelOptions
 from dspark.app.pairing.fetching import POLL_INTERVAL_S
 from dspark.app.pairing.network import permissions
 from dspark.app.pairing.network.addresses import HostAddress
@@ -31,6 +30,7 @@ from dspark.app.pairing.task_runner import DraftTaskRunner
 from dspark.errors import UserError
 from dspark.process.children.signals import exit_on_signals
 from dspark.process.output import live_line
+from dspark.startup.settings import ModelOptions
 from dspark_proto.join.messages import COMPUTE, DRAFTS, Open, Status, Unused
 from dspark_proto.join.session import RefusedTask
 from dspark_proto.join.task import Task

@@ -8,12 +8,12 @@ from collections.abc import Iterator
 from contextlib import closing, contextmanager
 
 from dspark.app.console import say
-from dspark.app.options.settings import LendOptions, ModelOptions
 from dspark.app.pairing.network.link import Service
 from dspark.app.pairing.network.shared_secret import VERIFIER, SecretStore, lender_name
 from dspark.app.serving import cores
 from dspark.errors import UserError
 from dspark.startup.request import given_or
+from dspark.startup.settings import LendOptions, ModelOptions
 from dspark_proto.join.messages import MEMORY
 
 TRUST_WARNING = (

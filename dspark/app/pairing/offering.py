@@ -21,10 +21,10 @@ from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
 
 from dspark import system
-from dspark.app.options.settings import AnswerMemoryOptions, DraftingOptions
 from dspark.app.serving import worker_setup
 from dspark.app.serving.model_setup import ResolvedModel
 from dspark.errors import UserError
+from dspark.startup.settings import AnswerMemoryOptions, DraftingOptions
 from dspark_proto.join.fields import PIECE, sanitize_text
 
 if TYPE_CHECKING:

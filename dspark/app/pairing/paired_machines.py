@@ -14,7 +14,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from dspark.app.console import say
-from dspark.app.options.settings import ComputeMode, JoiningOptions, ModelOptions
 from dspark.app.pairing import borrowing, inviting
 from dspark.app.pairing.first_wait import FirstWait
 from dspark.app.pairing.offering import TaskPublisher
@@ -25,6 +24,7 @@ from dspark.app.serving.placement import RankPlacement
 from dspark.app.serving.verifier_setup import VerifierOptions, VerifierRunner
 from dspark.errors import UserError
 from dspark.images.interface import NoImageEncoder
+from dspark.startup.settings import ComputeMode, JoiningOptions, ModelOptions
 from dspark_proto.join.messages import COMPUTE
 
 if TYPE_CHECKING:

@@ -23,7 +23,6 @@ from dspark import system
 from dspark.app import interrupts
 from dspark.app.console import say
 from dspark.app.options import binding
-from dspark.app.options.settings import AnswerMemoryOptions, DraftingOptions, ModelOptions, WorkAhead
 from dspark.app.pairing.fetching import POLL_INTERVAL_S, OpenStream, TaskDownload
 from dspark.app.pairing.network.guest import Connected
 from dspark.app.pairing.task_cache import RefusedTaskError, TaskCache
@@ -34,6 +33,7 @@ from dspark.hub import download
 from dspark.process.children.restart import FailureHistory, RestartPolicy
 from dspark.process.output import logs
 from dspark.startup.request import AUTO, Auto, given_or
+from dspark.startup.settings import AnswerMemoryOptions, DraftingOptions, ModelOptions, WorkAhead
 from dspark_proto.join.fields import sanitize_text
 from dspark_proto.join.messages import Status
 from dspark_proto.join.task import AS_GIVEN, AS_HEAD, Task, TaskFile

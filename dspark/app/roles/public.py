@@ -6,10 +6,10 @@ from copy import replace
 from dspark import system
 from dspark.app import console
 from dspark.app.instances import lifetime, registry
-from dspark.app.options.settings import JoiningOptions
 from dspark.app.roles.request import ServeRequest
 from dspark.app.serving import endpoints, ports
 from dspark.errors import UserError
+from dspark.startup.settings import JoiningOptions
 
 
 def register(request: ServeRequest, endpoint: endpoints.BoundEndpoint, target: str | None) -> endpoints.BoundEndpoint:

@@ -1,10 +1,10 @@
 """The role of `dspark serve --data-parallel-size`, which starts this command again for each replica."""
 
 from dspark.app import systems
-from dspark.app.options.settings import HttpOptions, ModelOptions
 from dspark.app.roles import public, single
 from dspark.app.roles.request import ServeRequest
 from dspark.app.serving import default_pair
+from dspark.startup.settings import HttpOptions, ModelOptions
 
 
 def run(request: ServeRequest) -> None:

@@ -13,8 +13,11 @@ import typer
 from msgspec import Struct
 
 from dspark.app.multi_model.options import ModelSection, MultiModelOptions, has_several_models, read_sections
-from dspark.app.options import binding, common, conflicts, file_options, help_pages, llama_options
-from dspark.app.options.settings import (
+from dspark.app.options import binding, conflicts, file_options, help_pages, llama_options
+from dspark.app.serving import link_keys, placement
+from dspark.app.serving.placement import RankPlacement
+from dspark.process.health import progress
+from dspark.startup.settings import (
     AnswerMemoryOptions,
     DecodingOptions,
     DraftingOptions,
@@ -25,10 +28,8 @@ from dspark.app.options.settings import (
     ModelOptions,
     ParallelismOptions,
     SpeculativeShorthands,
+    common,
 )
-from dspark.app.serving import link_keys, placement
-from dspark.app.serving.placement import RankPlacement
-from dspark.process.health import progress
 
 if TYPE_CHECKING:
     from dspark.app.serving.endpoints import Transport

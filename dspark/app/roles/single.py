@@ -14,15 +14,6 @@ from dspark import system
 from dspark.app import console
 from dspark.app.installing import offer
 from dspark.app.instances import head_start, lifetime, loaded_model
-from dspark.app.options.common import DEFAULT_SPECULATIVE
-from dspark.app.options.settings import (
-    ComputeMode,
-    DecodingOptions,
-    DraftingOptions,
-    HttpOptions,
-    JoiningOptions,
-    ModelOptions,
-)
 from dspark.app.roles import public
 from dspark.app.roles.request import ServeRequest
 from dspark.app.serving import (
@@ -43,6 +34,15 @@ from dspark.app.serving.verifier_setup import VerifierOptions, VerifierRunner
 from dspark.models.config import EmbeddingModelError
 from dspark.models.files import kept_files
 from dspark.process.health import progress
+from dspark.startup.settings import (
+    ComputeMode,
+    DecodingOptions,
+    DraftingOptions,
+    HttpOptions,
+    JoiningOptions,
+    ModelOptions,
+)
+from dspark.startup.settings.common import DEFAULT_SPECULATIVE
 from dspark.startup.worker_origin import WorkerOrigin
 from dspark_proto.transports.endpoint import PLAIN_IPC, completed
 

@@ -17,7 +17,6 @@ from pathlib import Path
 import uvicorn
 
 from dspark import system
-from dspark.app.options.settings import HttpOptions
 from dspark.app.router import control, control_server, discovery, routes, tls
 from dspark.app.router.fleet import ReplicaFleet
 from dspark.app.serving import ports
@@ -27,6 +26,7 @@ from dspark.process.children import handover, link
 from dspark.process.health import event_loop_watch
 from dspark.process.memory import garbage
 from dspark.process.output import logs, streams
+from dspark.startup.settings import HttpOptions
 from dspark_spark.http import EndpointServer, EndpointSettings, make_server
 from dspark_spark.http.connection import ConnectionLimits, choose_max_connections
 from dspark_spark.requests import router_protocol

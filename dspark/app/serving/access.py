@@ -7,11 +7,11 @@ from copy import replace
 from pathlib import Path
 
 from dspark.app.console import say
-from dspark.app.options.settings import HttpOptions
 from dspark.errors import UserError
 from dspark.process.access import secret_files
 from dspark.process.access.api_keys import read_api_keys
 from dspark.process.files.user_folders import user_folder
+from dspark.startup.settings import HttpOptions
 
 
 def ensure_api_key(http: HttpOptions, bound_ips: Sequence[str]) -> HttpOptions:

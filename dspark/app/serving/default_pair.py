@@ -9,12 +9,12 @@ from collections.abc import Callable
 from copy import replace
 
 from dspark.app import console
-from dspark.app.options.common import DEFAULT_TARGET
-from dspark.app.options.settings import HttpOptions, ModelOptions
 from dspark.app.serving import process_setup
 from dspark.errors import UserError
 from dspark.models.engines.engine import LLAMA
 from dspark.process.installation import packages
+from dspark.startup.settings import HttpOptions, ModelOptions
+from dspark.startup.settings.common import DEFAULT_TARGET
 
 TARGET = DEFAULT_TARGET
 EMBEDDED_NAME = "smollm2-135m-instruct"

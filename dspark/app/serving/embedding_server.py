@@ -10,7 +10,6 @@ import numpy as np
 from dspark.app import interrupts
 from dspark.app.console import say
 from dspark.app.instances import loaded_model, registry
-from dspark.app.options.settings import ModelOptions
 from dspark.app.serving import endpoints, process_setup
 from dspark.app.serving.placement import RankPlacement
 from dspark.errors import DeviceFailedError, HungError, UserError, describe_error
@@ -21,6 +20,7 @@ from dspark.process.memory import garbage, host_memory
 from dspark.process.output import logs
 from dspark.startup.model_summary import DEFAULT_EMBEDDING_CONTEXT_TOKENS
 from dspark.startup.request import given_or
+from dspark.startup.settings import ModelOptions
 from dspark.targets.source import locate
 from dspark_spark.engine.embedding_engine import Embedder, EmbeddingEngine
 from dspark_spark.http.embeddings.routes import build_app

@@ -24,8 +24,6 @@ from msgspec import Struct
 from dspark import __version__
 from dspark.app import console, interrupts
 from dspark.app.console import say
-from dspark.app.options.common import DEFAULT_URL
-from dspark.app.options.settings import HttpOptions
 from dspark.app.serving import access, common_kv, ports
 from dspark.errors import HungError, UserError, describe_error
 from dspark.process.access import certificates
@@ -37,6 +35,8 @@ from dspark.process.health import progress
 from dspark.process.installation import packages
 from dspark.process.memory import garbage
 from dspark.process.output import logs
+from dspark.startup.settings import HttpOptions
+from dspark.startup.settings.common import DEFAULT_URL
 from dspark_proto.transports import settings_files
 from dspark_proto.transports.endpoint import is_local
 from dspark_proto.transports.text_file import TextFileError, decode

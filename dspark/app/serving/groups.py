@@ -14,7 +14,6 @@ from typing import TYPE_CHECKING, cast
 
 from dspark import __version__
 from dspark.app.options import binding
-from dspark.app.options.settings import LinkOptions, ModelOptions
 from dspark.app.serving import model_setup, process_setup, worker_setup
 from dspark.app.serving.placement import RankPlacement
 from dspark.errors import UserError
@@ -22,6 +21,7 @@ from dspark.models.engines import arithmetic
 from dspark.process.hardware import device_health
 from dspark.process.installation import packages
 from dspark.startup.request import AUTO
+from dspark.startup.settings import LinkOptions, ModelOptions
 
 if TYPE_CHECKING:
     from dspark.app.serving.rank_process import RankProcess

@@ -11,10 +11,10 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from dspark.app.options import llama_options
-from dspark.app.options.settings import AnswerMemoryOptions, DraftingOptions, LinkOptions, WorkerHttp
 from dspark.app.serving import pinned_names, process_setup, worker_setup
 from dspark.app.serving.model_setup import ResolvedModel
 from dspark.models.engines.engine import PACKED
+from dspark.startup.settings import AnswerMemoryOptions, DraftingOptions, LinkOptions, WorkerHttp
 from dspark_proto.transports.inproc import IN_PROCESS
 
 if TYPE_CHECKING:

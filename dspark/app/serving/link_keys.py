@@ -8,8 +8,8 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from dspark.app.options.settings import LinkOptions
 from dspark.errors import UserError
+from dspark.startup.settings import LinkOptions
 
 if TYPE_CHECKING:
     from dspark.app.serving.placement import RankPlacement

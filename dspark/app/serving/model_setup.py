@@ -17,7 +17,6 @@ from msgspec import Struct, field
 
 from dspark.app.console import say
 from dspark.app.options import conflicts
-from dspark.app.options.settings import ModelOptions
 from dspark.app.serving import common_kv, host_share, pinned_names, process_setup
 from dspark.errors import UserError
 from dspark.images.interface import ImageEncoder, NoImageEncoder
@@ -25,6 +24,7 @@ from dspark.models.engines.engine import ModelEngine
 from dspark.process.installation import packages
 from dspark.startup.cache_limits import NO_LIMITS, UNLIMITED, CacheLimits
 from dspark.startup.request import AUTO, MemoryRequest, given_or
+from dspark.startup.settings import ModelOptions
 from dspark.startup.worker_origin import WorkerOrigin
 
 if TYPE_CHECKING:

@@ -7,11 +7,11 @@ from copy import replace
 from dataclasses import dataclass
 
 from dspark.app import systems
-from dspark.app.options.settings import ModelOptions, ParallelismOptions
 from dspark.app.serving import cores
 from dspark.errors import UserError
 from dspark.process.access import host_names
 from dspark.startup.request import AUTO
+from dspark.startup.settings import ModelOptions, ParallelismOptions
 
 MASTER_PORT = 29500
 _TORCHRUN_VARIABLES = ("RANK", "WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT")

@@ -10,12 +10,12 @@ from copy import replace
 from msgspec import Struct
 
 from dspark.app.options import llama_options
-from dspark.app.options.settings import ModelOptions
 from dspark.app.serving import cores
 from dspark.models.engines import register
 from dspark.models.engines.engine import ModelEngineOptions
 from dspark.native import step_library
 from dspark.startup.request import given_or
+from dspark.startup.settings import ModelOptions
 
 logger = logging.getLogger(__name__)
 

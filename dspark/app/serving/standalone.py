@@ -11,7 +11,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from dspark.app.console import say
-from dspark.app.options.settings import DecodingOptions, DraftingOptions, ModelOptions
 from dspark.app.serving import model_setup, process_setup, verifier_setup, worker_setup
 from dspark.app.serving.local_worker import LocalWorker
 from dspark.app.serving.model_setup import ResolvedModel
@@ -19,6 +18,7 @@ from dspark.app.serving.verifier_setup import VerifierOptions
 from dspark.models.engines.engine import PACKED
 from dspark.startup.capacity import VERIFIER_SLOTS
 from dspark.startup.request import AUTO, given_or
+from dspark.startup.settings import DecodingOptions, DraftingOptions, ModelOptions
 from dspark.startup.worker_origin import WorkerOrigin
 
 if TYPE_CHECKING:

@@ -6,11 +6,11 @@ start that would fail. The checks are the functions that the real start calls, s
 
 from typing import TYPE_CHECKING
 
-from dspark.app.options.settings import HttpOptions, ModelOptions
 from dspark.app.serving import endpoints, process_setup, verifier_setup, worker_setup
 from dspark.app.serving.placement import RankPlacement
 from dspark.app.serving.verifier_setup import VerifierOptions
 from dspark.process.hardware.device_health import check_device
+from dspark.startup.settings import HttpOptions, ModelOptions
 
 if TYPE_CHECKING:
     from dspark.startup.pair import ModelPair

@@ -4,11 +4,11 @@ An *engine* is the backend that computes a model. Only the engines llama.cpp (`L
 """
 
 from dspark.app.console import say
-from dspark.app.options.settings import ModelOptions
 from dspark.models.engines.engine import AUTO_LAYERS, LLAMA, ModelEngine
 from dspark.models.engines.llama_cpp import llama_install
 from dspark.process.hardware import nvidia
 from dspark.process.installation import packages
+from dspark.startup.settings import ModelOptions
 
 
 def print_remark(options: ModelOptions, engine: ModelEngine | None = None) -> None:

@@ -18,14 +18,6 @@ from msgspec import Struct, field
 
 from dspark import system
 from dspark.app.console import say
-from dspark.app.options.settings import (
-    AnswerMemoryOptions,
-    DecodingOptions,
-    DraftingOptions,
-    LinkOptions,
-    ModelOptions,
-    RankSamplingMode,
-)
 from dspark.app.serving import cores, endpoints, worker_setup
 from dspark.app.serving.late_drafter import LateDrafter
 from dspark.app.serving.local_worker import (
@@ -43,6 +35,14 @@ from dspark.process.children import link as parent_link
 from dspark.process.hardware.device_health import check_device
 from dspark.process.installation.packages import NEEDS_TORCH
 from dspark.process.memory import garbage
+from dspark.startup.settings import (
+    AnswerMemoryOptions,
+    DecodingOptions,
+    DraftingOptions,
+    LinkOptions,
+    ModelOptions,
+    RankSamplingMode,
+)
 from dspark_proto.transports import Security
 from dspark_proto.transports.security import NO_SECURITY
 

@@ -14,7 +14,13 @@ from dspark.app import interrupts
 from dspark.app.console import say
 from dspark.app.instances import head_start
 from dspark.app.options import binding, llama_options
-from dspark.app.options.settings import (
+from dspark.app.serving import connect_hint, link_keys, local_worker, pinned_names, process_setup
+from dspark.process.children import link as parent_link
+from dspark.process.hardware.device_health import check_device
+from dspark.process.output import logs
+from dspark.startup.capacity import WORKER_SLOTS
+from dspark.startup.request import given_or
+from dspark.startup.settings import (
     AnswerMemoryOptions,
     DraftingOptions,
     LinkOptions,
@@ -22,12 +28,6 @@ from dspark.app.options.settings import (
     WorkAhead,
     WorkerHttp,
 )
-from dspark.app.serving import connect_hint, link_keys, local_worker, pinned_names, process_setup
-from dspark.process.children import link as parent_link
-from dspark.process.hardware.device_health import check_device
-from dspark.process.output import logs
-from dspark.startup.capacity import WORKER_SLOTS
-from dspark.startup.request import given_or
 from dspark_proto.transports.inproc import IN_PROCESS
 
 if TYPE_CHECKING:

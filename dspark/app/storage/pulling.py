@@ -12,7 +12,6 @@ from functools import partial
 from pathlib import Path
 
 from dspark.app.options import llama_options
-from dspark.app.options.settings import ModelOptions
 from dspark.app.serving import process_setup
 from dspark.app.storage import updating
 from dspark.errors import UserError
@@ -21,6 +20,7 @@ from dspark.images import mmproj
 from dspark.models.config import EmbeddingModelError, ModelConfigError
 from dspark.startup import steps
 from dspark.startup.described_target import DescribedTarget
+from dspark.startup.settings import ModelOptions
 from dspark.startup.speculative import SpeculativeConfig
 from dspark.targets import source
 

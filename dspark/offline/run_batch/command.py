@@ -10,9 +10,9 @@ import typer
 from typer import Option
 
 from dspark.app import console
-from dspark.app.options.common import complete_model
 from dspark.errors import UserError
 from dspark.process.access.api_keys import key_to_send
+from dspark.startup.settings.common import complete_model
 
 if TYPE_CHECKING:
     from dspark.offline.engine_client import EngineClient

@@ -6,10 +6,10 @@ from typing import Annotated
 
 import typer
 
-from dspark.app.options.common import DEFAULT_SPECULATIVE, Json, Speculative, Target, Threads
 from dspark.bench.options import AdaptiveDepth, progress
 from dspark.errors import UserError
 from dspark.process.output import plots
+from dspark.startup.settings.common import DEFAULT_SPECULATIVE, Json, Speculative, Target, Threads
 from tests.benchmarks.commands.serving import MaxTokens
 
 

@@ -8,9 +8,9 @@ from typing import Annotated
 
 import typer
 
-from dspark.app.options.common import DEFAULT_SPECULATIVE, Json, Speculative
 from dspark.bench.options import progress
 from dspark.process.output import plots
+from dspark.startup.settings.common import DEFAULT_SPECULATIVE, Json, Speculative
 
 _LINK = re.compile(r"(?:fast|([1-9][0-9]{0,5}))(?:\+([0-9]{1,3}(?:\.[0-9]+)?))?")
 

@@ -5,9 +5,9 @@ from typing import Annotated
 
 import typer
 
-from dspark.app.options.common import Json, Threads
 from dspark.app.serving import process_setup, standalone
 from dspark.bench.options import progress
+from dspark.startup.settings.common import Json, Threads
 
 
 def bench_deepseek_v4(

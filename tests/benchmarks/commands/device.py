@@ -5,7 +5,7 @@ from dataclasses import asdict
 
 import typer
 
-from dspark.app.options.common import Json
+from dspark.startup.settings.common import Json
 
 
 def device(as_json: Json = False) -> None:

@@ -6,10 +6,10 @@ from typing import Annotated
 
 import typer
 
-from dspark.app.options.common import Json
 from dspark.bench.options import progress, repetitions_option, split_options
 from dspark.errors import UserError
 from dspark.process.output import plots
+from dspark.startup.settings.common import Json
 
 
 def bench_long_context(

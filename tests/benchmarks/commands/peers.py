@@ -6,9 +6,9 @@ from typing import Annotated
 
 import typer
 
-from dspark.app.options.common import DEFAULT_SPECULATIVE, Json, Speculative
 from dspark.bench.options import Cases, Prompts, PromptSet, progress, repetitions_option, split_options
 from dspark.process.output import plots
+from dspark.startup.settings.common import DEFAULT_SPECULATIVE, Json, Speculative
 
 _PeerModels = Annotated[
     list[Path] | None,

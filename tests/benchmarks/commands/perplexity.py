@@ -5,9 +5,9 @@ from typing import Annotated
 
 import typer
 
-from dspark.app.options.common import Device, Dtype, Json, KvCacheDtype, Quantization, Target, Threads
 from dspark.app.serving import standalone
 from dspark.process.hardware import device_health
+from dspark.startup.settings.common import Device, Dtype, Json, KvCacheDtype, Quantization, Target, Threads
 
 
 def perplexity(

@@ -5,7 +5,7 @@ from typing import Annotated
 
 import typer
 
-from dspark.app.options.common import Json
+from dspark.startup.settings.common import Json
 
 
 def bench_vllm(

@@ -5,8 +5,8 @@ from typing import Annotated
 
 import typer
 
-from dspark.app.options.common import Json
 from dspark.bench.options import progress
+from dspark.startup.settings.common import Json
 
 
 def ranks(

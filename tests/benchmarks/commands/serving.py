@@ -5,8 +5,8 @@ from typing import Annotated
 
 import typer
 
-from dspark.app.options.common import DEFAULT_SPECULATIVE, Json, Quantization, Speculative, Target, Threads
 from dspark.bench.options import AdaptiveDepth, progress
+from dspark.startup.settings.common import DEFAULT_SPECULATIVE, Json, Quantization, Speculative, Target, Threads
 
 MaxTokens = Annotated[int, typer.Option(min=8, help="The tokens of each answer.")]
 

@@ -6,7 +6,9 @@ from typing import Annotated
 
 import typer
 
-from dspark.app.options.common import (
+from dspark.app.serving import standalone
+from dspark.bench.options import repetitions_option
+from dspark.startup.settings.common import (
     Dtype,
     Json,
     KvCacheDtype,
@@ -14,8 +16,6 @@ from dspark.app.options.common import (
     Target,
     Threads,
 )
-from dspark.app.serving import standalone
-from dspark.bench.options import repetitions_option
 
 _MAX_PASS_TOKENS = 4096
 

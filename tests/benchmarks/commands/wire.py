@@ -5,10 +5,10 @@ from typing import Annotated
 
 import typer
 
-from dspark.app.options.common import (
+from dspark.bench.options import progress, repetitions_option
+from dspark.startup.settings.common import (
     Json,
 )
-from dspark.bench.options import progress, repetitions_option
 
 
 def bench_wire(

@@ -10,10 +10,10 @@ from typer.testing import CliRunner
 
 from dspark.app import cli
 from dspark.app.options import aliases, binding, command_line, ignored_options
-from dspark.app.options.settings import HttpOptions, ModelOptions, ParallelismOptions, SpeculativeShorthands
 from dspark.app.serving import endpoints
 from dspark.errors import UserError
 from dspark.startup import speculative
+from dspark.startup.settings import HttpOptions, ModelOptions, ParallelismOptions, SpeculativeShorthands
 from tests.dspark.app.offered import walk
 
 ROOT = typer.main.get_command(cli.app)

@@ -26,9 +26,9 @@ from dspark.app.chat.history import ChatHistory, HistoryTurn, UserQuestion
 from dspark.app.chat.slash_commands import handle_input
 from dspark.app.chat.timing import AnswerTiming
 from dspark.app.cli import app
-from dspark.app.options.settings import HttpOptions
 from dspark.app.serving.endpoints import ready_lines
 from dspark.errors import UserError
+from dspark.startup.settings import HttpOptions
 from tests.conftest import RunningEndpoint
 from tests.support.image_files import data_url, plain_file
 

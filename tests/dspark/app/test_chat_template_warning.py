@@ -4,9 +4,9 @@ import shutil
 
 import pytest
 
-from dspark.app.options.settings import DecodingOptions, HttpOptions, ModelOptions
 from dspark.app.serving import endpoints, standalone
 from dspark.app.serving.verifier_setup import VerifierOptions
+from dspark.startup.settings import DecodingOptions, HttpOptions, ModelOptions
 from dspark_spark.requests.defaults import SamplingDefaults
 
 

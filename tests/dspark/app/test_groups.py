@@ -8,11 +8,11 @@ import typer
 from typer.testing import CliRunner
 
 from dspark.app import cli
-from dspark.app.options.settings import ParallelismOptions
 from dspark.app.serving import cores, groups, placement
 from dspark.models.engines import arithmetic
 from dspark.models.engines.packed import engine as packed_engine
 from dspark.process.installation import packages
+from dspark.startup.settings import ParallelismOptions
 
 
 @pytest.fixture

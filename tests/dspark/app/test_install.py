@@ -17,7 +17,6 @@ import typer
 from dspark.app import cli, llama_setup
 from dspark.app.doctor import machine as doctor
 from dspark.app.installing import llama, offer, pytorch, staging
-from dspark.app.options.settings import ModelOptions
 from dspark.app.serving import unused_gpu
 from dspark.errors import UserError
 from dspark.models.engines import register
@@ -25,6 +24,7 @@ from dspark.models.engines.engine import AUTO_LAYERS, ModelEngineOptions
 from dspark.models.engines.llama_cpp import library, llama_install
 from dspark.process.hardware import nvidia
 from dspark.process.installation import addons, packages
+from dspark.startup.settings import ModelOptions
 from dspark.targets.source import open_target
 from tests.support.processes import ROOT
 from tests.support.tiny_gguf import write_gguf

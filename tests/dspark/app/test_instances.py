@@ -13,9 +13,9 @@ from dspark.app.cli import app
 from dspark.app.commands import chatting, cluster
 from dspark.app.instances import control, lifetime, loaded_model, recorded_keys, registry, served_models
 from dspark.app.instances.log_view import LogView
-from dspark.app.options.settings import HttpOptions
 from dspark.app.serving import endpoints
 from dspark.errors import UserError
+from dspark.startup.settings import HttpOptions
 
 
 @pytest.fixture(autouse=True)
@@ -176,7 +176,7 @@ def test_a_damaged_record_hides_no_other_server(text):
 
 def test_only_a_background_server_needs_a_writable_home(monkeypatch):
     monkeypatch.setenv("XDG_STATE_HOME", os.devnull)
-    monkeypatch.setattr("dspark.app.options.settings.LogOptions.start", lambda *_: None)
+    monkeypatch.setattr("dspark.startup.settings.LogOptions.start", lambda *_: None)
     with lifetime.registered(record(81), None) as mark_ready:
         mark_ready()
     with pytest.raises(UserError, match="XDG_STATE_HOME"):

@@ -8,7 +8,6 @@ from typer.testing import CliRunner
 
 from dspark.app import cli
 from dspark.app.options import binding, llama_options
-from dspark.app.options.settings import HttpOptions, ModelOptions
 from dspark.app.serving import (
     cores,
     default_pair,
@@ -20,6 +19,7 @@ from dspark.errors import UserError
 from dspark.models.engines.engine import ALL_LAYERS, AUTO_LAYERS
 from dspark.models.engines.llama_cpp import library
 from dspark.models.engines.llama_cpp.setup import LlamaLoadSettings
+from dspark.startup.settings import HttpOptions, ModelOptions
 from dspark_workers.server import find_drafter
 
 EVERYTHING = "-ngl 20 -ts 3/1 -ncmoe 4 -ctk q8_0 -ctv q4_0 -fa on"

@@ -15,10 +15,10 @@ import psutil
 import pytest
 
 from dspark.app.diagnostics.worker_check import check
-from dspark.app.options.settings import ModelOptions
 from dspark.app.serving import local_worker, standalone, worker_setup
 from dspark.app.serving.local_worker import LocalWorker, WorkerStartError
 from dspark.process.children.restart import RestartPolicy
+from dspark.startup.settings import ModelOptions
 from dspark_proto.transports import Security
 from dspark_workers.activity import TO_PARENT
 from tests.conftest import TinyPair, worker_arguments

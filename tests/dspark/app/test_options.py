@@ -9,7 +9,9 @@ from typer.testing import CliRunner
 
 from dspark.app import cli
 from dspark.app.options import binding
-from dspark.app.options.settings import (
+from dspark.app.serving import process_setup
+from dspark.errors import UserError
+from dspark.startup.settings import (
     DecodingOptions,
     DraftingOptions,
     HttpOptions,
@@ -17,8 +19,6 @@ from dspark.app.options.settings import (
     ModelOptions,
     RequestGroups,
 )
-from dspark.app.serving import process_setup
-from dspark.errors import UserError
 from tests.dspark.app.offered import walk
 
 

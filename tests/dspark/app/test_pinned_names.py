@@ -23,7 +23,7 @@ def test_a_local_worker_gets_snapshots_instead_of_names(hub, packed_pair, monkey
     hub.files = {file.name: file.read_bytes() for file in packed_pair.target.iterdir()}
     monkeypatch.setattr(local_worker, "LocalWorker", record_arguments)
     monkeypatch.setattr(cores, "prepare", lambda chosen: None)
-    monkeypatch.setattr("dspark.app.options.settings.LogOptions.start", lambda *_: None)
+    monkeypatch.setattr("dspark.startup.settings.LogOptions.start", lambda *_: None)
     serve = ["serve", "org/Large", "--drafter=org/Small", "--port=0", "--join-listen=off"]
     CliRunner().invoke(cli.app, serve, catch_exceptions=False)
     assert words[words.index("--target") + 1].endswith(f"Large/snapshots/{COMMIT}")

@@ -2,9 +2,9 @@
 
 import pytest
 
-from dspark.app.options.settings import ModelOptions, ParallelismOptions
 from dspark.app.serving.placement import place
 from dspark.errors import UserError
+from dspark.startup.settings import ModelOptions, ParallelismOptions
 
 TORCHRUN = {"RANK": "3", "WORLD_SIZE": "4", "LOCAL_RANK": "1", "LOCAL_WORLD_SIZE": "2"}
 TORCHRUN |= {"MASTER_ADDR": "fd00::1", "MASTER_PORT": "29500"}

@@ -16,7 +16,11 @@ import typer
 
 from dspark.app import cli
 from dspark.app.options import binding
-from dspark.app.options.settings import (
+from dspark.app.serving import endpoints, process_setup, standalone, verifier_setup, worker_setup
+from dspark.app.serving.verifier_setup import VerifierOptions
+from dspark.errors import UserError
+from dspark.startup.request import AUTO
+from dspark.startup.settings import (
     AnswerMemoryOptions,
     DecodingOptions,
     DraftingOptions,
@@ -27,10 +31,6 @@ from dspark.app.options.settings import (
     WorkAhead,
     WorkerHttp,
 )
-from dspark.app.serving import endpoints, process_setup, standalone, verifier_setup, worker_setup
-from dspark.app.serving.verifier_setup import VerifierOptions
-from dspark.errors import UserError
-from dspark.startup.request import AUTO
 from dspark_spark.engine.settings import EngineSettings
 from dspark_spark.requests.defaults import SamplingDefaults
 

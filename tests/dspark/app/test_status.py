@@ -14,8 +14,8 @@ from dspark.app.chat.conversation import ChatOptions, TerminalChat
 from dspark.app.cli import app
 from dspark.app.diagnostics import pool_table, replica_status, status_watch
 from dspark.app.launcher import control
-from dspark.app.options.common import DEFAULT_URL
 from dspark.errors import UserError
+from dspark.startup.settings.common import DEFAULT_URL
 from dspark_spark.drafting.leases import WorkerStatus
 
 

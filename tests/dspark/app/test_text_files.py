@@ -8,12 +8,11 @@ import httpx
 import pytest
 import typer
 
-from dspark.app.options import common
-from dspark.app.options.settings import HttpOptions
 from dspark.app.serving import endpoints
 from dspark.errors import UserError
 from dspark.models.config import read_json
 from dspark.models.engines.register import read_tokenizer
+from dspark.startup.settings import HttpOptions, common
 from dspark.targets.source import open_target
 from dspark_spark.drafting import workers_file
 from tests.dspark.models.gguf_files import write_gguf

@@ -9,12 +9,12 @@ import pytest
 
 from dspark.app import cli
 from dspark.app.doctor import machine as doctor
-from dspark.app.options.settings import ModelOptions
 from dspark.app.serving import cores, process_setup
 from dspark.errors import UserError
 from dspark.native import step_library
 from dspark.process.hardware import nvidia
 from dspark.process.installation import packages
+from dspark.startup.settings import ModelOptions
 from tests.conftest import TinyPair
 from tests.e2e import roles
 from tests.support.processes import child

@@ -9,10 +9,10 @@ import pytest
 from typer.testing import CliRunner
 
 from dspark.app.cli import app
-from dspark.app.options.common import DEFAULT_TARGET
 from dspark.bench import traffic, traffic_report
 from dspark.bench.traffic_report import PRIVACY, TARGET_ALONE, TODAY
 from dspark.errors import UserError
+from dspark.startup.settings.common import DEFAULT_TARGET
 from dspark.training.request_file import read_request_file
 
 pytestmark = pytest.mark.system

@@ -4,11 +4,11 @@ import gguf
 import numpy as np
 import pytest
 
-from dspark.app.options.settings import ModelOptions
 from dspark.app.serving import model_setup
 from dspark.models.config import ModelConfigError
 from dspark.models.files.lora_advice import MERGING_GUIDE
 from dspark.startup.model_summary import summarize
+from dspark.startup.settings import ModelOptions
 
 
 @pytest.mark.parametrize("pooling", [None, "mean"])

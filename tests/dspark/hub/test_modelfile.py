@@ -8,10 +8,10 @@ import pytest
 from dspark.app.instances import served_models
 from dspark.app.multi_model.discovery import ModelDiscovery
 from dspark.app.multi_model.options import MultiModelOptions
-from dspark.app.options.settings import ModelOptions
 from dspark.app.serving import endpoints, model_setup
 from dspark.errors import UserError
 from dspark.hub import model_names, ollama
+from dspark.startup.settings import ModelOptions
 from dspark_spark.chat.conversation import Conversation
 from dspark_spark.chat.tools.template_adapter import probe_template
 from dspark_spark.http import EndpointSettings

@@ -4,7 +4,6 @@ from copy import replace
 
 import pytest
 
-from dspark.app.options.settings import ModelOptions
 from dspark.app.serving import model_setup
 from dspark.app.storage import pulling
 from dspark.errors import UserError
@@ -15,6 +14,7 @@ from dspark.models.families import from_hf
 from dspark.random_models.tiny_pair import SPECIALS, hf_config, target_weights, write_target
 from dspark.startup import encoder_choice, memory
 from dspark.startup.encoder_choice import ImageRequest
+from dspark.startup.settings import ModelOptions
 from dspark.targets.source import locate
 from tests.dspark.hub.local_hub import hub  # noqa: F401 (a fixture)
 from tests.dspark.hub.other_programs import home, pulled  # noqa: F401 (a fixture)

@@ -8,7 +8,6 @@ import pytest
 import torch
 from safetensors.torch import load_file, save_file
 
-from dspark.app.options.settings import ModelOptions
 from dspark.app.serving import model_setup
 from dspark.models.config import ModelConfigError
 from dspark.models.engines import register
@@ -16,6 +15,7 @@ from dspark.models.engines.engine import ModelEngineOptions
 from dspark.models.engines.register import choose_embedding_model
 from dspark.models.files import holes
 from dspark.models.files.safetensors_file import RawTensor
+from dspark.startup.settings import ModelOptions
 from dspark.targets.source import open_target
 from dspark.training import run
 from tests.dspark.training.tiny_run import options_for

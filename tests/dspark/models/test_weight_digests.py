@@ -8,13 +8,13 @@ import pytest
 import xxhash
 
 from dspark import system
-from dspark.app.options.settings import HttpOptions
 from dspark.app.serving import endpoints
 from dspark.errors import UserError
 from dspark.models.files import file_cache
 from dspark.models.files.weight_digests import END_BYTES, digest_weights, file_digest
 from dspark.models.files.weight_files import INDEX, TOWER_PREFIX
 from dspark.process.files import derived_cache
+from dspark.startup.settings import HttpOptions
 from dspark.targets.source import DirectorySource, GgufSource
 from dspark_spark.requests.defaults import SamplingDefaults
 

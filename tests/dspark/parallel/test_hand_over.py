@@ -11,10 +11,10 @@ from unittest.mock import patch
 
 import pytest
 
-from dspark.app.options.settings import ModelOptions
 from dspark.errors import GroupBrokenError
 from dspark.models.engines import register
 from dspark.models.engines.packed.engine import PackedEngine
+from dspark.startup.settings import ModelOptions
 from dspark.targets.source import open_target
 from dspark_spark.build import TargetLoading
 from dspark_spark.drafting.tap_store import BLOCK

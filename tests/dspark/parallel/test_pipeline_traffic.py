@@ -9,9 +9,9 @@ from unittest.mock import patch
 
 import pytest
 
-from dspark.app.options.settings import ModelOptions
 from dspark.models.engines import register
 from dspark.startup.cache_limits import NO_LIMITS, CacheLimits
+from dspark.startup.settings import ModelOptions
 from dspark.targets.source import open_target
 from dspark_spark.build import TargetLoading
 from dspark_spark.engine.api import GenerateRequest, SamplingParams

@@ -8,10 +8,10 @@ from starlette.responses import Response
 from starlette.routing import Route
 from starlette.testclient import TestClient
 
-from dspark.app.options.settings import HttpOptions
 from dspark.app.serving import access, endpoints
 from dspark.errors import UserError
 from dspark.process.access import api_keys
+from dspark.startup.settings import HttpOptions
 from dspark_spark.http.app import guarded_app
 from dspark_spark.requests.defaults import SamplingDefaults
 

@@ -11,11 +11,11 @@ import typer.main
 
 from dspark.app import cli
 from dspark.app.options import file_options
-from dspark.app.options.settings import LinkOptions
 from dspark.app.serving import link_keys
 from dspark.errors import UserError
 from dspark.process.access import api_keys
 from dspark.process.children import handover
+from dspark.startup.settings import LinkOptions
 from dspark_proto.transports import TransportError, curve, security, settings_files
 from dspark_spark.drafting import workers_file
 

@@ -9,7 +9,6 @@ from typer.testing import CliRunner
 
 from dspark.app import cli
 from dspark.app.launcher import inspection
-from dspark.app.options.settings import ModelOptions, ParallelismOptions
 from dspark.app.serving import endpoints, model_setup
 from dspark.app.serving.placement import place
 from dspark.hub import download, header_only_model
@@ -18,6 +17,7 @@ from dspark.models.description import ModelDescription
 from dspark.models.engines.engine import ModelEngine, ModelEngineOptions
 from dspark.models.engines.register import ENGINES
 from dspark.random_models.gguf_writer import declare_tensor, new_gguf, stored_bytes
+from dspark.startup.settings import ModelOptions, ParallelismOptions
 from dspark.targets.outline import open_outline
 from dspark.targets.source import locate, open_target
 from tests.dspark.models.gguf_files import vocabulary_with, write_gguf
@@ -179,7 +179,7 @@ def test_safetensors_are_counted_with_their_quantisation(hub, tmp_path, no_weigh
 def test_no_step_of_a_command_downloads_before_the_verdict(hub, tmp_path, no_weights, memory, monkeypatch, command):
     publish(hub, tmp_path)
     memory(1000)
-    monkeypatch.setattr("dspark.app.options.settings.LogOptions.start", lambda *_: None)
+    monkeypatch.setattr("dspark.startup.settings.LogOptions.start", lambda *_: None)
     monkeypatch.setattr("dspark.app.serving.cores.prepare", lambda _: None)
     monkeypatch.setattr(endpoints, "open_endpoint", lambda http, **_: endpoints.BoundEndpoint(http, []))
     monkeypatch.setattr("dspark.app.roles.public.register", lambda request, endpoint, target: endpoint)

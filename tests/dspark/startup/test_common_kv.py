@@ -6,12 +6,12 @@ from io import BytesIO
 
 import pytest
 
-from dspark.app.options.settings import ModelOptions
 from dspark.app.serving import common_kv, model_setup
 from dspark.app.serving.common_kv import KvSettings, ReplicaKvAdvice
 from dspark.errors import UserError
 from dspark.process.memory import host_memory
 from dspark.random_models.tiny_pair import write_target
+from dspark.startup.settings import ModelOptions
 
 MIB = 1 << 20
 MODEL_TOKENS = 131_072

@@ -7,7 +7,6 @@ from types import SimpleNamespace
 import pytest
 from safetensors.torch import save_file
 
-from dspark.app.options.settings import ModelOptions
 from dspark.app.serving import model_setup
 from dspark.drafters.blocks import dflash
 from dspark.drafters.blocks.drafter_config import from_json
@@ -17,6 +16,7 @@ from dspark.models.description import STREAM_MEAN
 from dspark.models.shapes import EMBED, HEAD
 from dspark.random_models.tiny_pair import drafter_weights
 from dspark.startup import drafter_inputs
+from dspark.startup.settings import ModelOptions
 from dspark.targets.outline import open_outline
 from dspark_spark.drafting.member_maker import MemberMaker
 from tests.dspark.drafters.on_llama_cpp import tiny

@@ -5,7 +5,6 @@ from copy import replace
 
 import pytest
 
-from dspark.app.options.settings import ModelOptions
 from dspark.app.serving import model_setup
 from dspark.errors import UserError
 from dspark.images import tower_process
@@ -14,6 +13,7 @@ from dspark.images.settings import TowerSettings
 from dspark.models.engines.llama_cpp.library.mtmd import TileGrid
 from dspark.startup import encoder_choice, image_limits
 from dspark.startup.image_limits import TokenLimits
+from dspark.startup.settings import ModelOptions
 from tests.dspark.drafters.on_llama_cpp import tiny
 from tests.support.indexer_models import write_indexer_model
 from tests.support.tiny_vision import write_mmproj

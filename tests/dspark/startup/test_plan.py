@@ -8,7 +8,6 @@ from types import SimpleNamespace
 
 import pytest
 
-from dspark.app.options.settings import ModelOptions
 from dspark.app.serving import model_setup, standalone, unused_gpu
 from dspark.drafters.blocks import dspark_checkpoint
 from dspark.drafters.blocks.stored_drafter import StoredDrafter
@@ -24,6 +23,7 @@ from dspark.startup.layout import DrafterCost
 from dspark.startup.memory_use import MemoryAmount
 from dspark.startup.plan import DrafterFallback, make_plan
 from dspark.startup.request import AUTO, MemoryRequest
+from dspark.startup.settings import ModelOptions
 from dspark.targets.source import open_target
 from dspark_workers.server import plan_drafter
 from tests.dspark.startup.large_model import GIB, LLAMA_8B, engine, pair_of

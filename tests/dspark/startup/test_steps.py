@@ -6,12 +6,12 @@ import tempfile
 
 import pytest
 
-from dspark.app.options.settings import ModelOptions
 from dspark.app.serving import model_setup, process_setup, worker_setup
 from dspark.models.config import ModelConfigError
 from dspark.random_models import tiny_hybrid
 from dspark.startup import drafter_choice, steps
 from dspark.startup.memory_use import MemoryAmount
+from dspark.startup.settings import ModelOptions
 from dspark.startup.siblings import SiblingDraftModel
 from dspark.startup.speculative import model_fingerprint, parse
 from dspark.targets.identity import tokenizer_hash

@@ -18,7 +18,6 @@ from unittest.mock import patch
 import pytest
 
 from dspark.app.doctor import planning
-from dspark.app.options.settings import ModelOptions
 from dspark.app.serving.local_worker import free_port
 from dspark.models.engines.device import EngineDevice
 from dspark.models.engines.engine import ModelEngineOptions
@@ -29,6 +28,7 @@ from dspark.models.files.gguf_container import GgufContainer
 from dspark.random_models import random_gguf
 from dspark.startup import steps
 from dspark.startup.memory_use import GIB
+from dspark.startup.settings import ModelOptions
 from dspark.startup.speculative import SpeculativeConfig
 from dspark.targets.source import locate
 from tests.support.described_target import DescribedTarget, serve

@@ -5,10 +5,10 @@ import json
 import pytest
 from gguf import GGUFValueType
 
-from dspark.app.options.settings import ModelOptions
 from dspark.app.serving import endpoints, model_setup
 from dspark.errors import UserError
 from dspark.models.engines.llama_cpp.engine import LlamaCppEngine
+from dspark.startup.settings import ModelOptions
 from dspark.targets.source import open_target
 from tests.dspark.models.gguf_files import write_gguf
 

@@ -8,7 +8,6 @@ import pytest
 from typer.testing import CliRunner
 
 from dspark.app.cli import app
-from dspark.app.options.settings import ModelOptions
 from dspark.app.serving import model_setup
 from dspark.models import families
 from dspark.models.config import EmbeddingModelError, ModelConfigError
@@ -20,6 +19,7 @@ from dspark.process.children.signals import exit_on_signals
 from dspark.random_models import tiny_vocabulary
 from dspark.random_models.gguf_writer import new_gguf
 from dspark.startup.model_summary import summarize
+from dspark.startup.settings import ModelOptions
 from dspark.targets.source import GgufSource
 from tests.e2e.embeddings import models
 from tests.e2e.embeddings.models import CLS, JAMO, LAST, MEAN, RANK, normalize, token_ids, write_bert, write_decoder

@@ -51,8 +51,8 @@ class GreedyReference:
     """The whole target, which checks greedy answers of up to `context` tokens by teacher forcing."""
 
     def __init__(self, target: str, context: int) -> None:
-        from dspark.app.options.settings import ModelOptions
         from dspark.app.serving.model_setup import open_engine
+        from dspark.startup.settings import ModelOptions
 
         self._model = open_engine(ModelOptions(target=target, device="cpu", threads=1)).load(context)
         self._cache = self._model.new_cache(1, context)

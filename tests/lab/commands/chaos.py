@@ -8,8 +8,8 @@ from typing import Annotated, Any, NoReturn
 
 import typer
 
-from dspark.app.options.common import Json
 from dspark.errors import UserError
+from dspark.startup.settings.common import Json
 
 SOAK_MINUTES = 30.0
 SOAK_CONCURRENCY = 16

@@ -45,7 +45,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from dspark import system
-from dspark.app.options.common import Json
+from dspark.startup.settings.common import Json
 
 if TYPE_CHECKING:
     from tests.lab.fuzzing import Campaign

@@ -7,10 +7,10 @@ from typing import Annotated
 
 import typer
 
-from dspark.app.options.common import (
+from dspark.app.serving import cores
+from dspark.startup.settings.common import (
     Json,
 )
-from dspark.app.serving import cores
 
 
 def prove(

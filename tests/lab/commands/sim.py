@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from dspark.app.options.common import Json
+from dspark.startup.settings.common import Json
 
 if TYPE_CHECKING:
     from tests.lab.sim.campaign import Tally

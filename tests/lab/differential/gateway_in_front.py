@@ -26,7 +26,7 @@ from dspark.app.multi_model.discovery import ModelDiscovery
 from dspark.app.multi_model.model_server import DESCRIBING_PATHS
 from dspark.app.multi_model.options import ACCESS_OPTIONS, ModelSection, MultiModelOptions
 from dspark.app.multi_model.pool import ModelPool
-from dspark.app.options.settings import HttpOptions
+from dspark.startup.settings import HttpOptions
 from tests.lab.differential.serving.model_files import SHORT_CONTEXT_TOKENS, build_files
 from tests.spark.http.conftest import ScriptedEngine, serve_in_thread
 from tests.spark.http.interposing import replace_in_conftest

@@ -18,7 +18,9 @@ from unittest.mock import patch
 
 import numpy as np
 
-from dspark.app.options.settings import (
+from dspark.app.serving import model_setup, verifier_setup, worker_setup
+from dspark.models.engines import register
+from dspark.startup.settings import (
     AnswerMemoryOptions,
     DecodingOptions,
     DraftingOptions,
@@ -27,8 +29,6 @@ from dspark.app.options.settings import (
     RequestGroups,
     WorkerHttp,
 )
-from dspark.app.serving import model_setup, verifier_setup, worker_setup
-from dspark.models.engines import register
 from dspark.targets.source import open_target
 from dspark_spark.engine.api import GenerateRequest
 from dspark_spark.engine.image_embeddings import EMBEDDING_BUDGET_BYTES

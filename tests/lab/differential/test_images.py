@@ -9,8 +9,8 @@ from random import Random
 
 import pytest
 
-from dspark.app.options.settings import ModelOptions
 from dspark.drafters.small_model.contexts import ModelContexts
+from dspark.startup.settings import ModelOptions
 from dspark_spark.engine.api import GenerateRequest, SamplingParams
 from tests.lab.differential.models import MODELS
 from tests.lab.differential.reference import check_answers

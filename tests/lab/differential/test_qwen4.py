@@ -6,7 +6,7 @@ this one makes sure that each event happens.
 
 import pytest
 
-from dspark.app.options.settings import ModelOptions
+from dspark.startup.settings import ModelOptions
 from dspark_spark.engine.api import GenerateRequest, SamplingParams
 from tests.dspark.models.tiny_qwen4 import SIZES, TOKENS
 from tests.lab.differential.models import MODELS

@@ -2,10 +2,10 @@
 
 from copy import replace
 
-from dspark.app.options.settings import ModelOptions
 from dspark.sampling.grammar import GrammarSpec
 from dspark.sampling.guidance import GrammarCompiler
 from dspark.startup.request import AUTO
+from dspark.startup.settings import ModelOptions
 from dspark_spark.engine.api import GenerateRequest, SamplingParams
 from tests.lab.differential.server import Configuration
 from tests.support.scripted_images import ScriptedImage, assemble, disassemble, truncate

@@ -12,10 +12,10 @@ from unittest import mock
 
 import numpy as np
 
-from dspark.app.options.settings import LinkOptions, ModelOptions, ParallelismOptions
 from dspark.app.serving import groups, placement, standalone, verifier_setup
 from dspark.app.serving.verifier_setup import VerifierOptions
 from dspark.sampling.verify import RoundVerdict
+from dspark.startup.settings import LinkOptions, ModelOptions, ParallelismOptions
 from dspark.startup.speculative import RejectionMethod
 from dspark.startup.worker_origin import WorkerOrigin
 from dspark_spark.build import LoadedVerifier

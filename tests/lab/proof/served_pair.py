@@ -28,10 +28,10 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 from unittest import mock
 
-from dspark.app.options.settings import AnswerMemoryOptions, DecodingOptions, ModelOptions
 from dspark.app.serving import local_worker, standalone
 from dspark.app.serving.verifier_setup import VerifierOptions
 from dspark.bench.metrics_reading import MetricsReading
+from dspark.startup.settings import AnswerMemoryOptions, DecodingOptions, ModelOptions
 from tests.lab.proof.observer import Observer
 from tests.lab.proof.target_distribution import checked_dtype
 from tests.support.endpoint_view import EndpointView

@@ -9,7 +9,6 @@ import pytest
 import torch
 from safetensors.torch import load_file, save_file
 
-from dspark.app.options.settings import ModelOptions
 from dspark.app.serving import process_setup
 from dspark.drafters import draft_model
 from dspark.drafters.blocks.checkpoint_network import load_drafter
@@ -19,6 +18,7 @@ from dspark.models.config import ModelConfigError
 from dspark.models.engines.on_torch.loading import as_tensor, load_target, read_weights
 from dspark.models.engines.shares import RankShare
 from dspark.random_models import tiny_pair as tiny
+from dspark.startup.settings import ModelOptions
 from dspark.targets.loading import load_for_serving
 from dspark.targets.source import open_target
 from dspark.training.export import write_checkpoint

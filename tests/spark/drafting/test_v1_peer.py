@@ -12,9 +12,9 @@ from typing import Any
 
 import pytest
 
-from dspark.app.options.settings import ModelOptions
 from dspark.app.serving import standalone
 from dspark.errors import UserError
+from dspark.startup.settings import ModelOptions
 from dspark_proto import Authentication, Lane, MessageType, WireVersion, decode_frame
 from dspark_proto.hello import Hello
 from dspark_proto.messages import Open, Row, Step

@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 
 from dspark.app.launcher import membership
-from dspark.app.options.settings import ModelOptions
 from dspark.app.serving import standalone
 from dspark.errors import UserError
+from dspark.startup.settings import ModelOptions
 from dspark_spark.build import LoadedVerifier, SparkSettings, build
 from dspark_spark.drafting import workers_file
 from dspark_spark.drafting.draft_link import DraftLink

@@ -8,11 +8,11 @@ from unittest.mock import patch
 
 import pytest
 
-from dspark.app.options.settings import HttpOptions
 from dspark.app.serving import chat_advice, default_pair, endpoints
 from dspark.errors import UserError
 from dspark.models.files.gguf_container import GgufContainer
 from dspark.random_models.gguf_writer import new_gguf
+from dspark.startup.settings import HttpOptions
 from dspark.startup.speculative import DEFAULT_DRAFTER
 from dspark.targets.generation_config import generation_config
 from dspark_spark.http import EndpointSettings

@@ -4,8 +4,8 @@ import socket
 
 import pytest
 
-from dspark.app.options.settings import HttpOptions
 from dspark.app.serving.endpoints import endpoint_settings
+from dspark.startup.settings import HttpOptions
 from dspark_spark.requests.defaults import SamplingDefaults
 
 PAGE = {"host": "site.example:PORT", "origin": "http://site.example:PORT"}

@@ -33,13 +33,13 @@ import msgspec
 from msgspec import Meta
 
 from dspark import __version__
-from dspark.app.options.settings import RankSamplingMode
 from dspark.errors import UserError
 from dspark.models.engines import arithmetic
 from dspark.models.engines.engine import KvCacheDtypeName, QuantizationName
 from dspark.parallel import paired
 from dspark.parallel.connection import DECODE_ERRORS
 from dspark.parallel.group import RankGroup
+from dspark.startup.settings import RankSamplingMode
 from dspark_proto.join.fields import sanitize_text
 
 SHARE_PARTS = 16

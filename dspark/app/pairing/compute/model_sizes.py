@@ -12,7 +12,6 @@ from dataclasses import dataclass, field
 from typing import NamedTuple, cast
 
 from dspark import system
-from dspark.app.options.settings import ComputeMode
 from dspark.app.pairing.compute.control import SHARE_PARTS
 from dspark.app.pairing.compute.speedups import PassWork
 from dspark.errors import UserError
@@ -22,6 +21,7 @@ from dspark.models.engines.layer_ranges import ModelCosts, check_stages, find_la
 from dspark.models.engines.packed.engine import PackedEngine
 from dspark.models.engines.shares import NetworkRanks, RankShare, check_ranks, compact_bytes_per_token
 from dspark.models.files.stored_tensor import StoredTensor, stored_bytes
+from dspark.startup.settings import ComputeMode
 from dspark.startup.stage_caches import CacheSizes
 from dspark.startup.stage_cuts import count_layer_bytes
 from dspark_spark.stages.micro_batches import estimate_overhead_tokens

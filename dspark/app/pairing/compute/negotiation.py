@@ -12,11 +12,11 @@ from collections.abc import Callable
 from contextlib import ExitStack, closing
 from dataclasses import dataclass
 
-from dspark.app.options.settings import ParallelismOptions
 from dspark.app.pairing.compute import control, probes, tls
 from dspark.app.pairing.network.host import GuestState, PairingHost
 from dspark.app.pairing.offering import TaskPublisher
 from dspark.errors import UserError
+from dspark.startup.settings import ParallelismOptions
 from dspark_proto.join.fields import sanitize_text
 from dspark_proto.join.messages import COMPUTE, encode
 from dspark_proto.join.task import Task

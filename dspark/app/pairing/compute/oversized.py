@@ -12,7 +12,6 @@ from copy import replace
 from dataclasses import dataclass
 
 from dspark.app.console import say
-from dspark.app.options.settings import ComputeMode, JoiningOptions
 from dspark.app.pairing.compute import probes
 from dspark.app.pairing.compute.control import SHARE_PARTS
 from dspark.app.pairing.compute.gathering import StartupGuestSearch, format_join_command
@@ -25,6 +24,7 @@ from dspark.models.engines.footprint import Footprint
 from dspark.startup import memory, spread
 from dspark.startup.memory_use import GIB, MARGIN_BYTES, MemoryAmount, count_usable_bytes
 from dspark.startup.request import MemoryRequest, given_or
+from dspark.startup.settings import ComputeMode, JoiningOptions
 from dspark.startup.stage_caches import CacheSizes
 from dspark.startup.stage_cuts import count_layer_bytes
 

@@ -18,7 +18,6 @@ from dataclasses import dataclass
 import msgspec
 
 from dspark import system
-from dspark.app.options.settings import ModelOptions
 from dspark.app.pairing.compute.control import SHARE_PARTS, RankSettings, StageSettings
 from dspark.app.pairing.compute.tls import RankDialer
 from dspark.app.serving import model_setup, process_setup
@@ -26,6 +25,7 @@ from dspark.errors import GroupBrokenError, UserError
 from dspark.models.engines.engine import PACKED, ModelEngine
 from dspark.parallel.group import RankGroup
 from dspark.startup.memory_use import GIB
+from dspark.startup.settings import ModelOptions
 
 
 @dataclass(frozen=True, slots=True)

@@ -17,7 +17,6 @@ from pathlib import Path
 from dspark import system
 from dspark.app import systems
 from dspark.app.console import say
-from dspark.app.options.settings import ModelOptions
 from dspark.app.pairing.compute import control, probes, rank_main, tls
 from dspark.app.pairing.compute.rank_process import RankProcesses
 from dspark.app.pairing.fetching import POLL_INTERVAL_S, OpenStream, TaskDownload
@@ -30,6 +29,7 @@ from dspark.hub import download
 from dspark.models.engines.packed.engine import PackedEngine
 from dspark.startup import memory
 from dspark.startup.memory_use import GIB
+from dspark.startup.settings import ModelOptions
 from dspark_proto.join.fields import JoinError, sanitize_text
 from dspark_proto.join.messages import Open, decode
 from dspark_proto.join.task import Task

@@ -8,8 +8,8 @@ import pytest
 from dspark.app.data_parallel import local_cluster, supervisor
 from dspark.app.diagnostics import replica_status
 from dspark.app.launcher.replica_runner import ReplicaRunner
-from dspark.app.options.settings import HttpOptions, LogOptions
 from dspark.app.serving.common_kv import KvSettings, ReplicaKvAdvice
+from dspark.startup.settings import HttpOptions, LogOptions
 
 TEMPLATE = {"template_digest": "template"}
 FACTS = {

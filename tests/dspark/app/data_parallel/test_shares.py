@@ -10,13 +10,13 @@ from typer.testing import CliRunner
 from dspark import system
 from dspark.app.cli import app
 from dspark.app.data_parallel import preparation, shares
-from dspark.app.options.settings import LogOptions, ModelOptions, ParallelismOptions
 from dspark.app.serving import placement
 from dspark.errors import UserError
 from dspark.models.engines.device import EngineDevice
 from dspark.process.hardware import topology
 from dspark.process.memory import host_memory
 from dspark.startup import memory
+from dspark.startup.settings import LogOptions, ModelOptions, ParallelismOptions
 
 GIB = 1 << 30
 CORES = [topology.PhysicalCore((number, number + 12)) for number in range(12)]
@@ -29,7 +29,7 @@ def machine(monkeypatch):
     monkeypatch.setattr(topology, "cores", lambda: CORES)
     monkeypatch.setattr(topology, "cpu_quota", lambda: None)
     monkeypatch.setattr(system, "IS_LINUX", True)
-    monkeypatch.setattr("dspark.app.options.settings.LogOptions.start", lambda *_: None)
+    monkeypatch.setattr("dspark.startup.settings.LogOptions.start", lambda *_: None)
     monkeypatch.setattr("dspark.app.serving.endpoints.open_endpoint", lambda *_, **__: pytest.fail("not refused"))
 
 

@@ -15,13 +15,13 @@ from typer.testing import CliRunner
 from dspark.app.chat.client import ChatClient, ChatError
 from dspark.app.cli import app
 from dspark.app.instances import children, served_models
-from dspark.app.options.settings import ModelOptions
 from dspark.app.serving import model_setup
 from dspark.app.storage import inventory, removal
 from dspark.errors import UserError
 from dspark.hub import ollama
 from dspark.hub.spellings import list_spellings
 from dspark.models.engines.llama_cpp import library
+from dspark.startup.settings import ModelOptions
 from dspark.targets import source
 from dspark_spark.http.admission import check_model_name
 from dspark_spark.http.settings import EndpointSettings

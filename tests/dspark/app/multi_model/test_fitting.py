@@ -5,13 +5,13 @@ from copy import replace
 import pytest
 
 from dspark.app.multi_model.fitting import TrialPlanner, is_compromise
-from dspark.app.options.settings import ModelOptions, ParallelismOptions
 from dspark.app.serving import model_setup
 from dspark.app.serving.placement import place
 from dspark.errors import UserError
 from dspark.process.memory import host_memory
 from dspark.startup.memory_use import GIB, CacheShape, MemoryAmount
 from dspark.startup.plan import ContextChoice, ContextLimit, DrafterFallback, GpuLayers, MemoryPlan
+from dspark.startup.settings import ModelOptions, ParallelismOptions
 
 ALL_LAYERS = GpuLayers(40, 40, "CUDA0", is_planned=True, cpu_moe_layers=0, micro_batch_tokens=512)
 GOOD_PLAN = MemoryPlan(

@@ -6,7 +6,6 @@ from functools import partial
 
 import pytest
 
-from dspark.app.options.settings import JoiningOptions, LendOptions, ModelOptions, ParallelismOptions
 from dspark.app.pairing import borrowing, lending, paired_machines
 from dspark.app.pairing.network.guest import Connected
 from dspark.app.pairing.network.store import PairingStore
@@ -16,6 +15,7 @@ from dspark.models.engines.engine import AUTO_LAYERS
 from dspark.models.engines.llama_cpp.rpc import servers, wire
 from dspark.startup import memory, spread
 from dspark.startup.memory_use import GIB
+from dspark.startup.settings import JoiningOptions, LendOptions, ModelOptions, ParallelismOptions
 from dspark_proto.join.messages import MEMORY
 from dspark_proto.join.task import Task, TaskFile, TaskFilePiece
 from tests.dspark.app.pairing.conftest import echo, run_pairings

@@ -8,7 +8,6 @@ from types import SimpleNamespace
 
 import pytest
 
-from dspark.app.options.settings import ModelOptions, ParallelismOptions
 from dspark.app.pairing.compute import planning
 from dspark.app.pairing.compute.model_sizes import LayoutObstacles
 from dspark.app.serving import common_kv, model_setup, placement
@@ -16,6 +15,7 @@ from dspark.models.engines.layer_ranges import LayerCost, ModelCosts
 from dspark.process.memory import host_memory
 from dspark.startup import memory
 from dspark.startup.memory_use import CacheShape
+from dspark.startup.settings import ModelOptions, ParallelismOptions
 from dspark.startup.stage_cuts import StageCapacity, can_hold, count_layer_bytes, divide_layers
 from tests.dspark.app.pairing.layouts import make_machine
 

@@ -9,12 +9,12 @@ from unittest import mock
 
 import pytest
 
-from dspark.app.options.settings import ModelOptions
 from dspark.app.pairing import joined, task_cache
 from dspark.app.pairing.compute import control, offers, probes, service
 from dspark.app.pairing.compute.negotiation import GuestNegotiation
 from dspark.app.pairing.network.addresses import HostAddress
 from dspark.app.pairing.task_cache import GIB, TaskCache
+from dspark.startup.settings import ModelOptions
 from tests.support.processes import wait_until
 
 

@@ -10,11 +10,11 @@ from contextlib import closing
 import pytest
 from huggingface_hub import constants
 
-from dspark.app.options.settings import ModelOptions
 from dspark.app.pairing import fetching, task_cache, task_runner
 from dspark.app.pairing.network.addresses import HostAddress
 from dspark.app.pairing.network.guest import Connected
 from dspark.app.pairing.task_cache import GIB, TaskCache
+from dspark.startup.settings import ModelOptions
 from tests.proto.join_tasks import CONTENT, file, heard, piece
 
 HOST = Connected("first", HostAddress("127.0.0.1"))

@@ -12,12 +12,12 @@ from unittest import mock
 import pytest
 
 from dspark import __version__
-from dspark.app.options.settings import ModelOptions
 from dspark.app.pairing import joined, task_cache, task_runner
 from dspark.app.pairing.compute import control, service
 from dspark.app.pairing.network.addresses import HostAddress
 from dspark.app.pairing.network.guest import Connected, Disconnected
 from dspark.app.pairing.task_cache import GIB
+from dspark.startup.settings import ModelOptions
 from dspark_proto.join.messages import COMPUTE, Status
 from tests.proto.join_tasks import file, heard
 

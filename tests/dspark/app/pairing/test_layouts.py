@@ -5,7 +5,6 @@ from types import SimpleNamespace
 
 import pytest
 
-from dspark.app.options.settings import ComputeMode
 from dspark.app.pairing.compute.layouts import RankLayout, StageLayout
 from dspark.app.pairing.compute.model_sizes import LayoutObstacles, find_obstacles
 from dspark.app.pairing.compute.pass_log import PassLog, TimedPass
@@ -13,6 +12,7 @@ from dspark.app.pairing.compute.probes import LinkSpeed, ProbedPassTimes
 from dspark.app.pairing.compute.speedups import NO_SPEEDUP, HostBaseline
 from dspark.startup.cache_limits import CacheLimits
 from dspark.startup.memory_use import CacheShape
+from dspark.startup.settings import ComputeMode
 from dspark.startup.stage_caches import CacheSizes
 from dspark_spark.engine.batch import ForwardBatch
 from tests.dspark.app.pairing.layouts import GIB, GIGABIT, MODEM, SIZES, WIFI, fit_baseline, make_machine, make_planner

@@ -9,7 +9,6 @@ import pytest
 
 from dspark import __version__
 from dspark.app.commands.pairing import _choose_host
-from dspark.app.options.settings import ModelOptions
 from dspark.app.pairing.joined import JoinClient
 from dspark.app.pairing.network import codes, guest, invitation_requests, ports
 from dspark.app.pairing.network.guest import Connected, Disconnected
@@ -17,6 +16,7 @@ from dspark.app.pairing.network.host import PairingHost
 from dspark.app.pairing.network.store import PairingStore, fingerprint
 from dspark.app.pairing.task_cache import TaskCache
 from dspark.errors import UserError
+from dspark.startup.settings import ModelOptions
 from dspark_proto.join import pairing
 from dspark_proto.join.messages import MEMORY
 from dspark_proto.join.task import Task, TaskFile

@@ -6,12 +6,12 @@ from unittest import mock
 
 import pytest
 
-from dspark.app.options.settings import ComputeMode, JoiningOptions
 from dspark.app.pairing.compute import oversized
 from dspark.parallel import paired
 from dspark.process.health import progress
 from dspark.process.memory import host_memory
 from dspark.startup.request import MemoryRequest
+from dspark.startup.settings import ComputeMode, JoiningOptions
 from tests.dspark.parallel import pipelines
 
 

@@ -9,13 +9,13 @@ import pytest
 from typer.testing import CliRunner
 
 from dspark.app import cli
-from dspark.app.options.settings import JoiningOptions
 from dspark.app.pairing import inviting
 from dspark.app.pairing.network import codes, ports
 from dspark.app.pairing.network.addresses import HostAddress, parse_address
 from dspark.app.pairing.network.guest import Connected, Disconnected
 from dspark.app.pairing.network.store import FOLDER_VARIABLE, PairingStore
 from dspark.errors import UserError
+from dspark.startup.settings import JoiningOptions
 from dspark_proto.join import pairing
 from dspark_proto.join.pairing import PairingCode
 from tests.dspark.app.pairing.conftest import free_place, listens

@@ -7,13 +7,13 @@ from contextlib import closing
 import pytest
 import zeroconf
 
-from dspark.app.options.settings import JoiningOptions
 from dspark.app.pairing import inviting
 from dspark.app.pairing.network import dialing, discovery, guest, networks
 from dspark.app.pairing.network.addresses import HostAddress
 from dspark.app.pairing.network.guest import Connected, Disconnected
 from dspark.app.pairing.network.host import PairingHost
 from dspark.app.pairing.network.store import FOLDER_VARIABLE
+from dspark.startup.settings import JoiningOptions
 from dspark_proto.join.messages import COMPUTE, MEMORY
 from tests.dspark.app.launcher import hosts
 from tests.dspark.app.pairing.conftest import Joiner, echo, says_back

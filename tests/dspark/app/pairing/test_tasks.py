@@ -13,7 +13,6 @@ import numpy as np
 import pytest
 from huggingface_hub import constants
 
-from dspark.app.options.settings import AnswerMemoryOptions, DraftingOptions, ModelOptions
 from dspark.app.pairing import fetching, task_files, task_runner
 from dspark.app.pairing.drafting_guests import DraftingGuests
 from dspark.app.pairing.joined import JoinClient
@@ -27,6 +26,7 @@ from dspark.hub import hub_api
 from dspark.models.files.weight_digests import END_BYTES
 from dspark.process.children.restart import RestartPolicy
 from dspark.random_models import tiny_hybrid
+from dspark.startup.settings import AnswerMemoryOptions, DraftingOptions, ModelOptions
 from dspark.targets.identity import tokenizer_hash
 from dspark.targets.outline import SourceOutline, open_outline
 from dspark.targets.source import open_target

@@ -15,11 +15,11 @@ from itertools import count
 import httpx
 import pytest
 
-from dspark.app.options.settings import ModelOptions
 from dspark.app.router import loss_guard
 from dspark.app.router.fleet import RouterTiming
 from dspark.app.serving import standalone
 from dspark.models.text import chat_template
+from dspark.startup.settings import ModelOptions
 from dspark_spark.engine.api import EngineUnavailableError
 from dspark_spark.engine.async_engine import EngineBridge
 from dspark_spark.http import EndpointSettings, build_app, completions

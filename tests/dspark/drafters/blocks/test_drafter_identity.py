@@ -5,7 +5,6 @@ import shutil
 
 import pytest
 
-from dspark.app.options.settings import LinkOptions, ModelOptions, ParallelismOptions
 from dspark.app.serving import groups
 from dspark.app.serving.placement import RankPlacement
 from dspark.drafters.blocks import drafter_config
@@ -14,6 +13,7 @@ from dspark.drafters.blocks.stored_drafter import StoredDrafter
 from dspark.models.config import ModelConfigError
 from dspark.models.files.weight_digests import file_digest
 from dspark.random_models.tiny_pair import write_drafter
+from dspark.startup.settings import LinkOptions, ModelOptions, ParallelismOptions
 from dspark.startup.speculative import DEFAULT_DRAFTER
 from dspark.targets.source import open_target
 from dspark_workers.server import WorkerSettings

@@ -8,7 +8,6 @@ from safetensors.torch import load_file, save_file
 
 from dspark.app.launcher import inspection
 from dspark.app.launcher.cluster import WORKER
-from dspark.app.options.settings import ModelOptions
 from dspark.app.serving import model_setup, pinned_names, standalone
 from dspark.drafters import draft_model
 from dspark.drafters.blocks.stored_drafter import target_head
@@ -23,6 +22,7 @@ from dspark.models.description import ModelDescription
 from dspark.models.files import kept_files
 from dspark.random_models import tiny_hybrid
 from dspark.startup import drafter_choice, steps
+from dspark.startup.settings import ModelOptions
 from dspark.startup.speculative import SpeculativeConfig, parse, resolve
 from dspark.targets.outline import SourceOutline, open_outline
 from dspark.targets.source import open_target

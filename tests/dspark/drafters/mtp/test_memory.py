@@ -5,7 +5,6 @@ from types import SimpleNamespace
 
 import pytest
 
-from dspark.app.options.settings import ModelOptions
 from dspark.app.serving import model_setup, standalone
 from dspark.drafters.mtp import network
 from dspark.drafters.mtp.stored import head_of, with_shared_matrices
@@ -13,6 +12,7 @@ from dspark.models.engines.device import EngineDevice
 from dspark.models.engines.engine import ModelEngineOptions
 from dspark.models.engines.footprint import Offload, OffloadedPart
 from dspark.startup import memory
+from dspark.startup.settings import ModelOptions
 from dspark.targets.outline import open_outline
 from tests.dspark.startup.large_model import GIB, LLAMA_8B, engine, pair_of
 

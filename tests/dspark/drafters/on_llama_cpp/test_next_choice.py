@@ -8,7 +8,6 @@ import gguf
 import numpy as np
 import pytest
 
-from dspark.app.options.settings import ModelOptions
 from dspark.app.pairing.drafting_guests import DraftingGuests
 from dspark.app.pairing.network.host import GuestState
 from dspark.app.serving import common_kv, model_setup, pinned_names
@@ -23,6 +22,7 @@ from dspark.startup import drafter_choice, siblings, steps
 from dspark.startup.drafter_choice import CompanionTerms
 from dspark.startup.memory_use import MemoryAmount
 from dspark.startup.request import MemoryRequest
+from dspark.startup.settings import ModelOptions
 from dspark_proto.join.messages import Status
 from tests.dspark.drafters.on_llama_cpp import tiny
 from tests.dspark.drafters.on_llama_cpp.companions import choose, cut_off, edit, quantised

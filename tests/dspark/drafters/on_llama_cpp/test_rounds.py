@@ -2,8 +2,8 @@
 
 import pytest
 
-from dspark.app.options.settings import DecodingOptions, RequestGroups
 from dspark.models.engines.llama_cpp import library
+from dspark.startup.settings import DecodingOptions, RequestGroups
 from dspark_spark.engine.pacing.pass_times import make_forward_timer
 from dspark_spark.monitoring.alarm import MIN_PROPOSALS, ZeroAcceptance
 from dspark_workers.worker import Worker

@@ -10,7 +10,6 @@ from typer.testing import CliRunner
 
 from dspark.app import cli
 from dspark.app.doctor import machine as doctor
-from dspark.app.options.settings import ModelOptions
 from dspark.app.serving import (
     cores,
     endpoints,
@@ -22,6 +21,7 @@ from dspark.app.serving import (
 from dspark.errors import UserError
 from dspark.models.files import gguf_container
 from dspark.native import step_library
+from dspark.startup.settings import ModelOptions
 from dspark.startup.siblings import SiblingDraftModel
 from dspark.targets import outline, source
 

@@ -18,7 +18,6 @@ from tokenizers import Tokenizer, decoders, models, pre_tokenizers
 from typer.testing import CliRunner
 
 from dspark.app import cli
-from dspark.app.options.settings import ModelOptions, ParallelismOptions
 from dspark.app.serving import model_setup, standalone
 from dspark.app.serving.placement import place
 from dspark.drafters import draft_model
@@ -34,6 +33,7 @@ from dspark.random_models.gguf_writer import new_gguf
 from dspark.startup.memory_use import MemoryAmount
 from dspark.startup.plan import make_plan
 from dspark.startup.request import MemoryRequest
+from dspark.startup.settings import ModelOptions, ParallelismOptions
 from dspark.startup.worker_origin import WorkerOrigin
 from dspark.targets.source import GgufSource, open_target
 from dspark_proto import Lane

@@ -8,7 +8,6 @@ from copy import replace
 import numpy as np
 import pytest
 
-from dspark.app.options.settings import ModelOptions
 from dspark.app.serving import model_setup
 from dspark.models.config import ModelConfigError
 from dspark.models.engines import register
@@ -16,6 +15,7 @@ from dspark.models.engines.engine import LLAMA, ModelEngineOptions
 from dspark.models.segments import Segment
 from dspark.sampling.guidance import GrammarCompiler, GrammarSpec
 from dspark.sampling.logprobs import LOWEST
+from dspark.startup.settings import ModelOptions
 from dspark.targets.source import open_target
 from dspark_spark.ranks import group_target
 from tests.dspark.models.gguf_files import write_gguf

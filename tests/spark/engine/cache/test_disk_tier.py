@@ -18,10 +18,10 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
-from dspark.app.options.settings import ModelOptions
 from dspark.app.serving import model_setup
 from dspark.errors import UserError
 from dspark.models.saved import TRANSFER_BLOCK
+from dspark.startup.settings import ModelOptions
 from dspark_spark.build import _digest_for_prefix_files
 from dspark_spark.engine.cache import disk_tier, prefix_files
 from dspark_spark.engine.cache.index import round_up

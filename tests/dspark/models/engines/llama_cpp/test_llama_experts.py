@@ -7,7 +7,6 @@ import gguf
 import psutil
 import pytest
 
-from dspark.app.options.settings import DecodingOptions, ModelOptions
 from dspark.app.serving import model_setup, verifier_setup
 from dspark.errors import UserError
 from dspark.models.engines import register
@@ -20,6 +19,7 @@ from dspark.random_models import random_gguf
 from dspark.random_models.gguf_writer import declare_tensor, new_gguf, stored_bytes
 from dspark.startup import admission, memory
 from dspark.startup.memory_use import GIB, CacheShape, MemoryAmount, host_usage
+from dspark.startup.settings import DecodingOptions, ModelOptions
 from dspark.targets.source import open_target
 from tests.dspark.drafters.on_llama_cpp import tiny
 from tests.dspark.drafters.on_llama_cpp.served import Served, letters

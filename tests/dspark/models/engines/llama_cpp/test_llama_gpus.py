@@ -12,7 +12,6 @@ import pytest
 from dspark.app.doctor import check_process
 from dspark.app.doctor import machine as doctor
 from dspark.app.options import llama_options
-from dspark.app.options.settings import DraftingOptions, LinkOptions, ModelOptions, WorkerHttp
 from dspark.app.serving import model_setup, process_setup, standalone, worker_setup
 from dspark.drafters.draft_model import DEFAULT_DRAFT_WINDOW
 from dspark.errors import UserError
@@ -25,6 +24,7 @@ from dspark.startup import memory
 from dspark.startup.memory_use import MARGIN_BYTES, CacheShape, MemoryAmount, gpu_usage, usable_vram_bytes
 from dspark.startup.plan import MIN_CONTEXT_TOKENS, make_plan
 from dspark.startup.request import MemoryRequest
+from dspark.startup.settings import DraftingOptions, LinkOptions, ModelOptions, WorkerHttp
 from dspark.targets.source import open_target
 from dspark_spark.engine.pacing.pass_times import MAX_PROFILED_TOKENS
 from dspark_workers import server

@@ -8,11 +8,11 @@ from types import SimpleNamespace
 
 import httpx
 
-from dspark.app.options.settings import HttpOptions
 from dspark.app.serving import rpc_servers
 from dspark.app.serving.endpoints import BoundEndpoint
 from dspark.app.serving.split_server import SplitServer
 from dspark.models.engines.llama_cpp.rpc import servers, wire
+from dspark.startup.settings import HttpOptions
 from tests.support.processes import wait_until
 
 

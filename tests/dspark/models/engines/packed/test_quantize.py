@@ -7,7 +7,6 @@ import numpy as np
 import pytest
 import torch
 
-from dspark.app.options.settings import DecodingOptions, ModelOptions
 from dspark.app.serving import standalone
 from dspark.app.serving.verifier_setup import VerifierOptions
 from dspark.models.config import ModelConfigError
@@ -19,6 +18,7 @@ from dspark.models.files.target_source import TargetSource
 from dspark.models.segments import Segment
 from dspark.native import step_library
 from dspark.random_models.tiny_pair import write_target
+from dspark.startup.settings import DecodingOptions, ModelOptions
 from dspark.targets.loading import PACKED, PACKED16, load_for_serving
 from dspark.targets.source import GgufSource, open_target
 from dspark_spark.http import fingerprint

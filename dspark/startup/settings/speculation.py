@@ -11,8 +11,8 @@ from typing import Annotated, ClassVar
 
 from typer import Option
 
-from dspark.app.options import common
 from dspark.errors import UserError
+from dspark.startup.settings import common
 
 
 class RequestGroups(StrEnum):

@@ -10,11 +10,11 @@ from typing import Annotated, ClassVar, Literal
 
 from typer import Option
 
-from dspark.app.options import common
-from dspark.app.options.binding import PARSED_AUTO
 from dspark.models.engines.llama_cpp.setup import CACHE_TYPES
 from dspark.startup.capacity import VERIFIER_SLOTS, WORKER_SLOTS
 from dspark.startup.request import AUTO, Auto
+from dspark.startup.settings import common
+from dspark.startup.settings.common import PARSED_AUTO
 
 MIN_BATCH_TOKENS = 64
 """The smallest batch that can be requested. It holds all of one request's draft tokens, which must not be divided."""

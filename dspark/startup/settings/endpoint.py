@@ -6,8 +6,8 @@ from typing import Annotated, Any, ClassVar, Literal
 
 from typer import Option
 
-from dspark.app.options import common
 from dspark.process.health import progress
+from dspark.startup.settings import common
 
 SHUTDOWN_TIMEOUT_VARIABLE = "DSPARK_SHUTDOWN_TIMEOUT"
 """The environment variable in which `dspark launch` gives its cluster file's `stop_s` to each server."""

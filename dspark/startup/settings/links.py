@@ -11,7 +11,7 @@ from typing import Annotated, ClassVar
 
 from typer import Option
 
-from dspark.app.options import common
+from dspark.startup.settings import common
 
 
 class ComputeMode(StrEnum):

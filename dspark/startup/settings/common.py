@@ -21,6 +21,8 @@ from dspark.models.engines.engine import (
 from dspark.models.engines.llama_cpp.setup import CACHE_TYPES, LlamaLoadSettings
 from dspark.models.engines.register import ENGINES
 
+PARSED_AUTO = "parsed_auto"
+"""A key in a field's metadata. Its value is what the option's parser returns for `auto`, if that is not None."""
 DEFAULT_SPECULATIVE = "{}"
 DEFAULT_URL = "http://127.0.0.1:8000"
 DEFAULT_TARGET = "HuggingFaceTB/SmolLM2-360M-Instruct"

@@ -3,17 +3,17 @@
 These classes hold what the user has requested. A size that is left to dspark is `AUTO`, and what dspark then chooses
 is a `ProcessRuntime` or a `ResolvedModel` of `dspark.app.serving`.
 
-A new field appears on the command line, in `--help` and in `--config` files by itself (see `binding`). Pass it on by
-keyword where `dspark.app.serving` builds the settings of the verifier or the worker. Options that benchmarks offer too
-are declared in `common`.
+A new field appears on the command line, in `--help` and in `--config` files by itself (see `binding` in
+`dspark.app.options`). The memory planner, the verifier and the worker hold these classes, and read the field there.
+Options that benchmarks offer too are declared in `common`.
 """
 
-from dspark.app.options.settings.endpoint import HttpOptions
-from dspark.app.options.settings.links import ComputeMode, JoiningOptions, LendOptions, LinkOptions
-from dspark.app.options.settings.model import ModelOptions
-from dspark.app.options.settings.monitoring import LogFormat, LogLevel, LogOptions, WorkerHttp
-from dspark.app.options.settings.ranks import ParallelismOptions, RankExchange, RankSamplingMode, RankTransport
-from dspark.app.options.settings.speculation import (
+from dspark.startup.settings.endpoint import HttpOptions
+from dspark.startup.settings.links import ComputeMode, JoiningOptions, LendOptions, LinkOptions
+from dspark.startup.settings.model import ModelOptions
+from dspark.startup.settings.monitoring import LogFormat, LogLevel, LogOptions, WorkerHttp
+from dspark.startup.settings.ranks import ParallelismOptions, RankExchange, RankSamplingMode, RankTransport
+from dspark.startup.settings.speculation import (
     AnswerMemoryOptions,
     DecodingOptions,
     DraftingOptions,
