@@ -15,14 +15,14 @@ from dspark.models.engines.device import EngineDevice
 from dspark.models.engines.footprint import Footprint, Offload, OffloadedPart
 from dspark.startup.memory_use import MemoryAmount
 from dspark.startup.plan import MemoryPlan, make_plan
-from dspark.startup.request import MemoryRequest
+from dspark.startup.settings import ModelOptions
 
 MIN_CONTEXT_TOKENS = 8192
 RECOMMENDED_RAM_FRACTION = 0.75
 """The share of the free RAM that the recommended model may need. Its drafter and other programs need the rest."""
-_LONGEST_CONTEXT_REQUEST = MemoryRequest(allows_host_experts=True)
+_LONGEST_CONTEXT_REQUEST = ModelOptions()
 """A request for the longest context that fits, in which MoE experts may stay in RAM."""
-_SHORTEST_CONTEXT_REQUEST = MemoryRequest(slots=1, max_context=MIN_CONTEXT_TOKENS)
+_SHORTEST_CONTEXT_REQUEST = ModelOptions(slots=1, max_context=MIN_CONTEXT_TOKENS)
 
 
 class Suggestion(Struct, frozen=True):
@@ -37,7 +37,7 @@ def find_fitting(
     models: Iterable[CatalogModel],
     free_ram_bytes: int,
     gpus: Sequence[EngineDevice],
-    request: MemoryRequest = _LONGEST_CONTEXT_REQUEST,
+    request: ModelOptions = _LONGEST_CONTEXT_REQUEST,
 ) -> Iterator[Suggestion]:
     """Yield the models that fit this RAM and these GPUs, the largest first. `request` goes to the memory planner."""
     for model in sorted(models, key=lambda model: -model.download_bytes):

@@ -23,10 +23,10 @@ from dspark.models.engines.footprint import Footprint
 from dspark.models.engines.llama_cpp import llama_install
 from dspark.startup import image_limits
 from dspark.startup.described_target import DescribedTarget
-from dspark.startup.image_limits import TokenLimits
 from dspark.startup.layout import NOTHING_RESERVED
 from dspark.startup.memory_use import GIB, MARGIN_BYTES, MemoryAmount
 from dspark.startup.plan import ESSENTIAL_CONTEXT_TOKENS, MemoryPlan
+from dspark.startup.settings import ModelOptions
 from dspark.targets.source import GgufSource
 
 COMPUTE_BYTES = GIB // 2
@@ -35,25 +35,11 @@ HOST_BYTES = GIB // 4
 """An estimate of the RAM of the image decoder's and encoder's processes, and of the cached image embeddings."""
 
 
-class ImageRequest(Struct, frozen=True, kw_only=True):
-    """What the user has asked for, under the names of the options."""
-
-    mmproj: Path | None = None
-    no_mmproj: bool = False
-    mmproj_offload: bool | None = None
-    image_min_tokens: int | None = None
-    image_max_tokens: int | None = None
-
-    @property
-    def token_limits(self) -> TokenLimits:
-        return TokenLimits(self.image_min_tokens, self.image_max_tokens)
-
-
 class ChosenEncoder(Struct, frozen=True):
     """An image encoder before it is downloaded or loaded."""
 
     file: Mmproj
-    request: ImageRequest
+    request: ModelOptions
     on_gpu: bool = False
 
     @property
@@ -66,7 +52,7 @@ EncoderChoice = ChosenEncoder | NoImageEncoder
 
 
 def choose(
-    target: DescribedTarget, request: ImageRequest, say: Callable[[str], None], *, has_paired_rank: bool = False
+    target: DescribedTarget, request: ModelOptions, say: Callable[[str], None], *, has_paired_rank: bool = False
 ) -> EncoderChoice:
     """Choose the target's image encoder. Raises ModelConfigError if the file of --mmproj cannot be used.
 
@@ -89,7 +75,7 @@ def choose(
     return ChosenEncoder(file, request)
 
 
-def has_encoder(target: DescribedTarget, request: ImageRequest) -> bool:
+def has_encoder(target: DescribedTarget, request: ModelOptions) -> bool:
     """Return whether the target takes images, unless it is split into ranks. Raises ModelConfigError."""
     return isinstance(choose(target, request, lambda line: None), ChosenEncoder)
 
@@ -208,7 +194,7 @@ def open_encoder(choice: EncoderChoice, engine: ModelEngine, say: Callable[[str]
     return encoder
 
 
-def _warn_of_lowered_limits(request: ImageRequest, settings: TowerSettings, say: Callable[[str], None]) -> None:
+def _warn_of_lowered_limits(request: ModelOptions, settings: TowerSettings, say: Callable[[str], None]) -> None:
     for option, requested_tokens, tokens in (
         ("--image-min-tokens", request.image_min_tokens, settings.min_tokens),
         ("--image-max-tokens", request.image_max_tokens, settings.max_tokens),
@@ -226,7 +212,7 @@ def _make_settings(choice: ChosenEncoder, engine: ModelEngine) -> TowerSettings:
     if max_tile_tokens is not None and is_llama:
         max_tile_tokens = min(max_tile_tokens, engine.footprint().micro_batch_tokens)
     limits = image_limits.choose(
-        choice.request.token_limits, choice.file.path, max_span_tokens=max_tile_tokens, on_gpu=choice.on_gpu
+        choice.request, choice.file.path, max_span_tokens=max_tile_tokens, on_gpu=choice.on_gpu
     )
     return TowerSettings(
         mmproj=str(choice.file.path.absolute()),

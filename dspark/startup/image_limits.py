@@ -6,6 +6,7 @@ from typing import NamedTuple
 
 from dspark.models.config import ModelConfigError, fields_of
 from dspark.models.files.gguf_container import GgufContainer
+from dspark.startup.settings import ModelOptions
 
 MAX_WHOLE_IMAGE_TOKENS = 1120
 """The limit for an image that is computed in one pass. It is Gemma 4's full resolution."""
@@ -23,17 +24,18 @@ class TokenLimits(NamedTuple):
     max_tokens: int | None
 
 
-def count_span_tokens(requested: TokenLimits) -> int:
+def count_span_tokens(request: ModelOptions) -> int:
     """Return how many image tokens these limits need in one pass, if an image cannot be split. It is 0 without any."""
-    min_tokens = min(requested.min_tokens or 0, MAX_WHOLE_IMAGE_TOKENS)
-    max_tokens = min(requested.max_tokens or 0, MAX_WHOLE_IMAGE_TOKENS)
+    min_tokens = min(request.image_min_tokens or 0, MAX_WHOLE_IMAGE_TOKENS)
+    max_tokens = min(request.image_max_tokens or 0, MAX_WHOLE_IMAGE_TOKENS)
     return max(math.ceil(min_tokens / _MIN_TOKENS_SHARE), max_tokens)
 
 
-def choose(requested: TokenLimits, mmproj: Path, *, max_span_tokens: int | None, on_gpu: bool) -> TokenLimits:
+def choose(request: ModelOptions, mmproj: Path, *, max_span_tokens: int | None, on_gpu: bool) -> TokenLimits:
     """Return the limits for the encoder. `max_span_tokens` is the target's limit for one image, if it has one."""
-    min_tokens, max_tokens = requested
-    if not any(requested) and not on_gpu and _is_slow_on_cpu(mmproj):
+    min_tokens = request.image_min_tokens
+    max_tokens = request.image_max_tokens
+    if not (min_tokens or max_tokens) and not on_gpu and _is_slow_on_cpu(mmproj):
         max_tokens = QWEN_CPU_TOKENS
     if max_span_tokens is not None:
         max_tokens = min(max_tokens or max_span_tokens, max_span_tokens, MAX_WHOLE_IMAGE_TOKENS)

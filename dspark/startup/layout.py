@@ -32,7 +32,8 @@ from dspark.startup.memory_use import (
     sum_usage,
     usable_vram_bytes,
 )
-from dspark.startup.request import AUTO, MemoryRequest, given_or
+from dspark.startup.request import AUTO, given_or
+from dspark.startup.settings import ModelOptions
 
 MIN_CONTEXT_TOKENS = 2048
 """The shortest context that the planner chooses, even where it does not fit."""
@@ -90,9 +91,11 @@ class MemoryLayout(Struct, frozen=True):
     drafter: DrafterCost
     shape: CacheShape
     free: MemoryAmount
-    request: MemoryRequest
+    request: ModelOptions
     reserved: MemoryAmount = NOTHING_RESERVED
     """The memory of an image encoder, which counts as weights."""
+    padding_slots: int = 0
+    """The slots that take memory but serve no request. A worker on a GPU has one, to pad its batches."""
     has_int8_kv_cache: bool = False
     reserved_cache_gib: float = 0
     """The RAM that is set aside for the prefix cache, where the user has not given its size."""
@@ -111,7 +114,7 @@ class MemoryLayout(Struct, frozen=True):
 
     def usage(self, device: MemoryKind) -> MemoryUsage:
         """Return what all models take of the device. Taps count as KV cache on the host."""
-        padded_shape = self.shape._replace(slots=self.shape.slots + self.request.padding_slots)
+        padded_shape = self.shape._replace(slots=self.shape.slots + self.padding_slots)
         if device is MemoryKind.GPU:
             reserved = MemoryUsage(weight_bytes=self.reserved.gpu_bytes, kv_bytes=0)
             return sum_usage([reserved, *(gpu_usage(model, padded_shape) for model in self.models)])

@@ -55,7 +55,8 @@ from dspark.startup.memory_use import (
     obtainable_host_bytes,
     sum_usage,
 )
-from dspark.startup.request import AUTO, MemoryRequest, given_or
+from dspark.startup.request import AUTO, given_or
+from dspark.startup.settings import ModelOptions
 
 ESSENTIAL_CONTEXT_TOKENS = 16_384
 """The context that a coding agent needs to work at all. It comes before everything else."""
@@ -178,10 +179,12 @@ class MemoryPlan(Struct, frozen=True, kw_only=True):
 def make_plan(
     target: Footprint,
     free: MemoryAmount,
-    request: MemoryRequest,
+    request: ModelOptions,
     drafter: DrafterCost = NO_DRAFTER,
     find_int8_target: Callable[[], Footprint | None] = lambda: None,
     reserved: MemoryAmount = NOTHING_RESERVED,
+    *,
+    padding_slots: int = 0,
 ) -> MemoryPlan:
     """Plan the memory of one machine. Raises UserError for a request that cannot be met.
 
@@ -193,14 +196,14 @@ def make_plan(
     lengths = list_context_lengths(ideal_context.tokens) if request.max_context is AUTO else [ideal_context.tokens]
     ranked_lengths = [tokens for tokens in lengths if tokens <= PREFERRED_CONTEXT_TOKENS] or lengths
     smallest_shape = CacheShape(given_or(request.slots, 1), lengths[0], lengths[0])
-    requested_layout = MemoryLayout(target, drafter, smallest_shape, free, request, reserved)
+    requested_layout = MemoryLayout(target, drafter, smallest_shape, free, request, reserved, padding_slots)
 
     # Step 1: rank all combinations.
     candidates = _fitting_combinations(requested_layout, ranked_lengths)
 
     # Step 2: rank them with an 8-bit KV cache too.
     misses_goal = not any(_meets_main_goals(layout, requested_layout, ranked_lengths[-1]) for layout in candidates)
-    may_quantise = request.allows_int8_kv_cache and ranked_lengths[-1] <= PREFERRED_CONTEXT_TOKENS
+    may_quantise = request.kv_cache_dtype == "auto" and ranked_lengths[-1] <= PREFERRED_CONTEXT_TOKENS
     int8_target = find_int8_target() if misses_goal and may_quantise else None
     if int8_target is not None:
         quantised_layout = replace(requested_layout, target=int8_target, has_int8_kv_cache=True)
@@ -336,7 +339,7 @@ def _uploads_experts(target: Footprint) -> bool:
     return offload is not None and offload.gpu_layers > 0 and offload.host_expert_bytes > 0
 
 
-def _placements(model: Footprint, request: MemoryRequest) -> list[Footprint]:
+def _placements(model: Footprint, request: ModelOptions) -> list[Footprint]:
     """Return the ways to divide the model between host and GPUs, by ascending use of VRAM.
 
     A token reads all of a layer's dense weights and KV cache, but only a few of its experts. So the GPU first gets all
@@ -345,13 +348,13 @@ def _placements(model: Footprint, request: MemoryRequest) -> list[Footprint]:
     offload = model.offload
     if offload is None or offload.layers is not PLANNED:
         return [model]
-    if not request.allows_host_layers:
+    if request.fit == "off":
         return [model.with_gpu_layers(offload.total_layers)]
     layer_counts = range(offload.total_layers + 1)
     # Several GPUs share the layers by their number, so the last GPU would get all layers with experts. And on an
     # RPC server, each layer whose experts are here would add a round trip to every pass.
     has_one_local_gpu = len(offload.gpus) == 1 and offload.gpus[0].backend != RPC
-    if not (request.allows_host_experts and has_one_local_gpu):
+    if not (request.n_cpu_moe is AUTO and has_one_local_gpu):
         return [model.with_gpu_layers(layers) for layers in layer_counts]
 
     moe_layers = len(offload.expert_bytes)
@@ -391,7 +394,7 @@ def _smallest_layout(requested: MemoryLayout) -> MemoryLayout:
     return layouts[-1]
 
 
-def _longest_context(model_max_tokens: int, request: MemoryRequest) -> ContextChoice:
+def _longest_context(model_max_tokens: int, request: ModelOptions) -> ContextChoice:
     """Return the context that the request would get with unlimited memory."""
     if request.max_context is not AUTO:
         return ContextChoice(request.max_context, model_max_tokens)
@@ -493,7 +496,7 @@ def _largest_fitting[Option](options: Sequence[Option], fits: Callable[[Option],
     return options[max(fitting_count - 1, 0)]
 
 
-def _check_request(target: Footprint, free: MemoryAmount, request: MemoryRequest) -> None:
+def _check_request(target: Footprint, free: MemoryAmount, request: ModelOptions) -> None:
     """Raise UserError for a context that the target lacks, or a prefix cache that exceeds the free RAM."""
     if request.max_context is not AUTO:
         check_context(request.max_context, target.max_context)

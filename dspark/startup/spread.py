@@ -11,7 +11,8 @@ from dspark.models.engines.device import RAM, RPC
 from dspark.models.engines.footprint import Footprint, Offload
 from dspark.startup.layout import MIN_CONTEXT_TOKENS, PREFERRED_CONTEXT_TOKENS
 from dspark.startup.memory_use import MARGIN_BYTES, CacheShape, count_usable_bytes, gpu_usage, host_usage
-from dspark.startup.request import AUTO, MemoryRequest, given_or
+from dspark.startup.request import AUTO, given_or
+from dspark.startup.settings import ModelOptions
 
 MAX_DRAFTER_RESERVE_BYTES = 8 << 30
 """The most RAM that a lender sets aside to run the drafter too."""
@@ -19,12 +20,12 @@ _DRAFTER_PROCESS_BYTES = 512 << 20
 """The RAM of a drafter's process apart from its weights and KV cache."""
 
 
-def needed_bytes(model: Footprint, request: MemoryRequest) -> float:
+def needed_bytes(model: Footprint, request: ModelOptions) -> float:
     """Return the memory for the weights and the smallest KV cache that serves the request."""
     return host_usage(replace(model, offload=None, on_gpu=False), find_smallest_shape(model, request)).total_bytes
 
 
-def find_smallest_shape(model: Footprint, request: MemoryRequest) -> CacheShape:
+def find_smallest_shape(model: Footprint, request: ModelOptions) -> CacheShape:
     if model.cache_grows:  # it takes memory only as it fills, so the requested context need not fit
         request = replace(request, max_context=AUTO)
     return _candidate_shapes(model, request)[-1]
@@ -38,7 +39,7 @@ def local_capacity_bytes(model: Footprint, host_bytes: float) -> float:
     return count_usable_bytes(host_bytes) + vram_bytes
 
 
-def divide(model: Footprint, host_bytes: float, request: MemoryRequest) -> list[int] | None:
+def divide(model: Footprint, host_bytes: float, request: ModelOptions) -> list[int] | None:
     """Return how many layers each device of the model's `Offload` takes, or None if the model does not fit.
 
     The division leaves memory for the longest context that fits, up to `PREFERRED_CONTEXT_TOKENS`.
@@ -52,7 +53,7 @@ def divide(model: Footprint, host_bytes: float, request: MemoryRequest) -> list[
     return None
 
 
-def drafter_reserves(model: Footprint, request: MemoryRequest) -> dict[str, int]:
+def drafter_reserves(model: Footprint, request: ModelOptions) -> dict[str, int]:
     """Return the bytes that each lender of RAM can set aside for a drafter, by the lender's name.
 
     `model` already has its layers divided. A reserve is half of the RAM that the lender's layers leave with the
@@ -74,7 +75,7 @@ def max_drafter_weight_bytes(reserve_bytes: int) -> float:
     return max(reserve_bytes - _DRAFTER_PROCESS_BYTES, 0) / 2
 
 
-def _candidate_shapes(model: Footprint, request: MemoryRequest) -> list[CacheShape]:
+def _candidate_shapes(model: Footprint, request: ModelOptions) -> list[CacheShape]:
     """Return the KV caches to try, the largest first. A context that is left to dspark is halved each time."""
     lengths = [given_or(request.max_context, PREFERRED_CONTEXT_TOKENS)]
     while request.max_context is AUTO and lengths[-1] > MIN_CONTEXT_TOKENS:

@@ -39,7 +39,8 @@ from dspark.startup.layout import NO_DRAFTER, DrafterCost
 from dspark.startup.memory_use import GIB, MARGIN_BYTES, MemoryAmount
 from dspark.startup.pair import ModelPair, find_pair
 from dspark.startup.plan import DrafterFallback, GpuLayers, MemoryPlan, make_plan
-from dspark.startup.request import AUTO, MemoryRequest
+from dspark.startup.request import AUTO
+from dspark.startup.settings import ModelOptions
 from dspark.startup.speculative import SpeculativeConfig
 from dspark.startup.worker_origin import WorkerOrigin
 from dspark.targets.outline import SourceOutline
@@ -85,7 +86,7 @@ def choose(
 
 def fit(
     pair: ModelPair,
-    request: MemoryRequest,
+    request: ModelOptions,
     say: Say,
     *,
     worker_options: ModelEngineOptions,
@@ -146,7 +147,7 @@ def fit(
 
 
 def _announce_plan(
-    pair: ModelPair, plan: MemoryPlan, request: MemoryRequest, free: MemoryAmount, device_count: int, say: Say
+    pair: ModelPair, plan: MemoryPlan, request: ModelOptions, free: MemoryAmount, device_count: int, say: Say
 ) -> None:
     awaits_nodes = _has_unmeasured_nodes(pair.engine, device_count)
     say(f"{plan}; these sizes will follow the other nodes' memory once that is measured" if awaits_nodes else str(plan))
@@ -156,7 +157,7 @@ def _announce_plan(
 
 
 def plan_last_stage(
-    pair: ModelPair, request: MemoryRequest, worker_options: ModelEngineOptions, worker_count: int
+    pair: ModelPair, request: ModelOptions, worker_options: ModelEngineOptions, worker_count: int
 ) -> MemoryPlan:
     """Plan this machine as the smallest last pipeline stage, which has one layer, the LM head and the drafter.
 
@@ -176,7 +177,7 @@ def plan_last_stage(
         slot_bytes=last_layer.slot_bytes,
         saved_state_bytes=whole_footprint.saved_state_bytes // len(costs.layers),
     )
-    request = replace(_adapt_request(request, engine.description), allows_int8_kv_cache=False)
+    request = _adapt_request(request, engine.description)
     if request.prefix_cache_gib is not AUTO:  # that size is for all layers, and the first plan has it already
         request = replace(request, prefix_cache_gib=0.0)
     workers = []
@@ -216,18 +217,18 @@ def _choose_after_companion(pair: ModelPair, reason: str, say: Say) -> ModelPair
     return replace(next_pair, encoder=pair.encoder)
 
 
-def _adapt_request(request: MemoryRequest, description: ModelDescription) -> MemoryRequest:
+def _adapt_request(request: ModelOptions, description: ModelDescription) -> ModelOptions:
     """Rule out a prefix cache in RAM that the model cannot use, and an 8-bit KV cache that would harm it."""
     caches_prefixes = request.enable_prefix_caching and description.copies_prefixes
     has_ram_tier = caches_prefixes and (description.saves_prefixes or description.saves_states)
     if not has_ram_tier:
         request = replace(request, prefix_cache_gib=0.0)
     if description.has_uncentred_key_bias:
-        request = replace(request, allows_int8_kv_cache=False)
+        request = replace(request, kv_cache_dtype="f16")
     return request
 
 
-def _list_warnings(pair: ModelPair, plan: MemoryPlan, request: MemoryRequest, free: MemoryAmount) -> Iterator[str]:
+def _list_warnings(pair: ModelPair, plan: MemoryPlan, request: ModelOptions, free: MemoryAmount) -> Iterator[str]:
     description = pair.engine.description
     caches_prefixes = request.enable_prefix_caching and description.copies_prefixes
     if not plan.fits:
@@ -255,7 +256,7 @@ def _explain_lack_of_memory(pair: ModelPair, free: MemoryAmount) -> str:
     return explanation
 
 
-def _explain_uncached_chat(plan: MemoryPlan, request: MemoryRequest) -> str:
+def _explain_uncached_chat(plan: MemoryPlan, request: ModelOptions) -> str:
     if request.prefix_cache_gib is not AUTO or request.kv_cache_tokens is not AUTO:
         remedy = f"give --prefix-cache-gib {plan.needed_prefix_cache_gib:g}"
     else:

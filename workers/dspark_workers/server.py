@@ -40,7 +40,8 @@ from dspark.process.memory import garbage
 from dspark.process.output import logs
 from dspark.startup import memory
 from dspark.startup.plan import MemoryPlan, make_plan
-from dspark.startup.request import AUTO, Auto, MemoryRequest, given_or
+from dspark.startup.request import AUTO, Auto, given_or
+from dspark.startup.settings import ModelOptions
 from dspark.targets import token_table
 from dspark.targets.outline import TargetOutline, open_outline
 from dspark_proto import HelloParameters, LocalProtocolError, spoken_versions
@@ -206,14 +207,15 @@ def plan_drafter(
     """Plan the drafter's memory, or raise UserError. With `chooses_context`, the plan picks the context length."""
     footprint = spec.footprint(loading.options)
     min_pool_tokens = 1 if chooses_context else loading.max_context
-    request = MemoryRequest(
+    request = ModelOptions(
         slots=loading.slots,
         max_context=AUTO if chooses_context else loading.max_context,
         kv_cache_tokens=max(loading.kv_cache_tokens, min_pool_tokens) if loading.kv_cache_tokens else AUTO,
         prefix_cache_gib=0.0,
-        padding_slots=1 if footprint.on_gpu else 0,
+        n_cpu_moe=loading.options.n_cpu_moe,  # the planner chooses that only for a target
     )
-    return make_plan(footprint, memory.memory_for([footprint], loading.device, device_count, total=total), request)
+    free = memory.memory_for([footprint], loading.device, device_count, total=total)
+    return make_plan(footprint, free, request, padding_slots=1 if footprint.on_gpu else 0)
 
 
 def follow(settings: WorkerSettings) -> None:

@@ -9,7 +9,7 @@ from copy import replace
 
 from dspark.app.doctor.machine import MachineDiagnosis
 from dspark.app.options import llama_options
-from dspark.app.serving import model_setup, process_setup
+from dspark.app.serving import process_setup
 from dspark.errors import UserError
 from dspark.models.engines.device import EngineDevice
 from dspark.models.engines.engine import AUTO, LLAMA
@@ -61,8 +61,8 @@ def plan_for_machine(
     target = steps.describe(located_target, replace(process_setup.engine_options(options), role="verifier", gpus=gpus))
     pair = steps.choose(target, SpeculativeConfig(), say, local_workers=1)
     return steps.fit(
-        replace(pair, encoder=encoder_choice.choose(target, model_setup.image_request(options), say)),
-        model_setup.memory_request(options),
+        replace(pair, encoder=encoder_choice.choose(target, options, say)),
+        options,
         say,
         worker_options=replace(process_setup.draft_engine_options(options), gpus=gpus),
         worker_count=1,

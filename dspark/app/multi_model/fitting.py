@@ -9,7 +9,7 @@ from copy import replace
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from dspark.app.serving import model_setup, process_setup
+from dspark.app.serving import process_setup
 from dspark.app.serving.placement import RankPlacement
 from dspark.errors import UserError
 from dspark.process.memory import host_memory
@@ -82,13 +82,12 @@ class TrialPlanner:
             local_workers=self.workers if self.draft_shortlist is None else 0,
             terms=CompanionTerms(process_setup.draft_engine_options(self.options), self.draft_block_size),
         )
-        request = model_setup.image_request(self.options)
-        return replace(pair, encoder=encoder_choice.choose(target, request, _say_nothing, has_paired_rank=False))
+        return replace(pair, encoder=encoder_choice.choose(target, self.options, _say_nothing, has_paired_rank=False))
 
     def _fit(self, pair: ModelPair, free: MemoryAmount | None) -> tuple[ModelPair, MemoryPlan]:
         return steps.fit(
             pair,
-            model_setup.memory_request(self.options),
+            self.options,
             _say_nothing,
             worker_options=process_setup.draft_engine_options(self.options),
             worker_count=self.workers,

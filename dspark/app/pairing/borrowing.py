@@ -69,7 +69,7 @@ def describe(
         return options, target
 
     footprint = target.engine.footprint()
-    needed_bytes = spread.needed_bytes(footprint, model_setup.memory_request(options))
+    needed_bytes = spread.needed_bytes(footprint, options)
     local_bytes = spread.local_capacity_bytes(footprint, memory.free_memory("cpu", total=True))
     if needed_bytes <= local_bytes and not joining.lenders:
         return options, target
@@ -210,7 +210,7 @@ def _divide_layers(footprint: Footprint, names: list[str], options: ModelOptions
     if options.n_gpu_layers == 0:  # the user keeps the model off this machine's GPUs
         devices = [device if device.backend == RPC else device._replace(free=0) for device in devices]
     footprint = replace(footprint, offload=replace(offload, gpus=devices))
-    layer_counts = spread.divide(footprint, memory.free_memory("cpu"), model_setup.memory_request(options))
+    layer_counts = spread.divide(footprint, memory.free_memory("cpu"), options)
     if layer_counts is None:
         say(f"{shortage}; {_explain_too_little_memory(devices)}")
         return None
@@ -261,7 +261,7 @@ def _set_aside_drafter_ram(
     lenders: list[GuestState], footprint: Footprint, options: ModelOptions, host: PairingHost
 ) -> None:
     """Reserve RAM on each lender for a drafter, and let the lender draft only if the drafter fits into it."""
-    reserve_bytes_by_lender = spread.drafter_reserves(footprint, model_setup.memory_request(options))
+    reserve_bytes_by_lender = spread.drafter_reserves(footprint, options)
     for lender in lenders:
         if lender.name not in reserve_bytes_by_lender:
             continue

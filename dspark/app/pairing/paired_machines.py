@@ -70,14 +70,13 @@ class PairedMachines:
             from dspark.startup import encoder_choice
 
             target = model_setup.describe(options, place)
-            request = model_setup.memory_request(options)
             self.fixed_split = oversized.wait_for_guests(
                 self._make_paired_guests(place),
                 target.engine,
-                request,
+                options,
                 self.joining,
                 self.first_wait.report,
-                has_image_encoder=encoder_choice.has_encoder(target, model_setup.image_request(options)),
+                has_image_encoder=encoder_choice.has_encoder(target, options),
             )
             if self.fixed_split:
                 self.first_wait.report_arrival()

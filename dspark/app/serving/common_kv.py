@@ -24,13 +24,14 @@ from typing import TYPE_CHECKING, Any
 from dspark.app.console import say
 from dspark.errors import UserError
 from dspark.process import http_client
-from dspark.startup.request import AUTO, MemoryRequest, given_or
+from dspark.startup.request import AUTO, given_or
+from dspark.startup.settings import ModelOptions
 
 if TYPE_CHECKING:
     from dspark.startup.pair import ModelPair
     from dspark.startup.plan import MemoryPlan
 
-    Planner = Callable[[ModelPair, MemoryRequest, Callable[[str], None]], tuple[ModelPair, MemoryPlan]]
+    Planner = Callable[[ModelPair, ModelOptions, Callable[[str], None]], tuple[ModelPair, MemoryPlan]]
 
 VARIABLE = "DSPARK_COMMON_KV_CACHE"
 """The environment variable that carries the advice, as JSON."""
@@ -127,21 +128,23 @@ class ReplicaKvAdvice:
 
 
 def plan_like_peers(
-    make_plan: Planner, pair: ModelPair, request: MemoryRequest, advice: ReplicaKvAdvice
+    make_plan: Planner, pair: ModelPair, request: ModelOptions, advice: ReplicaKvAdvice
 ) -> tuple[ModelPair, MemoryPlan]:
     """Plan the memory with the advised settings, unless the user has set them or they do not fit. Raises UserError."""
     settings = advice.settings or _ask_peers(advice.peer_urls, pair)
     if settings is None:
         return make_plan(pair, request, say)
-    if settings.is_int8 and request.allows_int8_kv_cache:
+    if settings.is_int8 and request.kv_cache_dtype == "auto":
         pair = _with_int8_kv_cache(pair)
-        request = replace(request, allows_int8_kv_cache=False)
+        request = replace(request, kv_cache_dtype="int8")
     same_context_request = request
     model_tokens = pair.engine.description.max_context
     longest_tokens = min(model_tokens, given_or(request.kv_cache_tokens, model_tokens))
     if request.max_context is AUTO and settings.context_tokens <= longest_tokens:
         same_context_request = replace(request, max_context=settings.context_tokens)
-    same_settings_request = replace(same_context_request, allows_int8_kv_cache=False)
+    same_settings_request = same_context_request
+    if request.kv_cache_dtype == "auto":  # the peers have 16 bits, so the planner must not choose 8
+        same_settings_request = replace(same_context_request, kv_cache_dtype="f16")
     if same_settings_request == request:
         return make_plan(pair, request, say)
 

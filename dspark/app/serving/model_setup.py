@@ -23,14 +23,13 @@ from dspark.images.interface import ImageEncoder, NoImageEncoder
 from dspark.models.engines.engine import ModelEngine
 from dspark.process.installation import packages
 from dspark.startup.cache_limits import NO_LIMITS, UNLIMITED, CacheLimits
-from dspark.startup.request import AUTO, MemoryRequest, given_or
+from dspark.startup.request import AUTO, given_or
 from dspark.startup.settings import ModelOptions
 from dspark.startup.worker_origin import WorkerOrigin
 
 if TYPE_CHECKING:
     from dspark.app.serving.placement import RankPlacement
     from dspark.startup.described_target import DescribedTarget
-    from dspark.startup.encoder_choice import ImageRequest
     from dspark.startup.memory_use import CacheShape, MemoryAmount
     from dspark.startup.pair import ModelPair
     from dspark.startup.plan import GpuLayers, MemoryPlan
@@ -114,8 +113,7 @@ def describe(options: ModelOptions, place: RankPlacement | None = None) -> Descr
     elif place:
         engine_options = replace(engine_options, ranks=place.size)
     if not options.no_mmproj:
-        span_tokens = image_limits.count_span_tokens(image_request(options).token_limits)
-        engine_options = replace(engine_options, image_span_tokens=span_tokens)
+        engine_options = replace(engine_options, image_span_tokens=image_limits.count_span_tokens(options))
     target = steps.describe(locate(options.target, options.digest_whole_files), engine_options)
     if target.engine.name == "torch":  # a missing torch is reported now, and not after the download
         chosen_by = f"--engine {options.engine}, --device {options.device}, {engine_options.dtype}"
@@ -178,7 +176,7 @@ def resolve(
         local_workers=llama_worker_count,
         terms=companion_terms,
     )
-    encoder = encoder_choice.choose(target, image_request(options), say, has_paired_rank=has_paired_rank)
+    encoder = encoder_choice.choose(target, options, say, has_paired_rank=has_paired_rank)
     pair = replace(pair, encoder=encoder)
     while True:  # a download can change the drafter, which then needs a new plan
         model = fit(options, pair, place, workers, has_remote_workers, free)
@@ -203,7 +201,7 @@ def _allow_growth(model: ResolvedModel, worker_count: int, options: ModelOptions
         return model
     worker_options = process_setup.draft_engine_options(options)
     try:
-        plan = steps.plan_last_stage(model.pair, memory_request(options), worker_options, worker_count)
+        plan = steps.plan_last_stage(model.pair, options, worker_options, worker_count)
     except UserError:  # this machine is too small for the drafter's cache, whatever the others have
         return model
     planned_limits = model.planned
@@ -257,7 +255,7 @@ def fit(
     can_inherit_ram = advice.predecessor_ram_bytes and (advice.binding_for or pair.engine.footprint().cache_grows)
     inherited_bytes = advice.predecessor_ram_bytes if can_inherit_ram else 0
 
-    def make_plan(pair: ModelPair, request: MemoryRequest, say: steps.Say) -> tuple[ModelPair, MemoryPlan]:
+    def make_plan(pair: ModelPair, request: ModelOptions, say: steps.Say) -> tuple[ModelPair, MemoryPlan]:
         fit_pair = partial(
             steps.fit,
             pair,
@@ -271,7 +269,7 @@ def fit(
         )
         return host_share.plan_within_share(fit_pair, pair.engine, inherited_bytes)
 
-    fitted_pair, plan = common_kv.plan_like_peers(make_plan, pair, memory_request(options), advice)
+    fitted_pair, plan = common_kv.plan_like_peers(make_plan, pair, options, advice)
     return ResolvedModel(
         requested=options,
         pair=fitted_pair,
@@ -279,33 +277,6 @@ def fit(
         prefix_cache_gib=plan.prefix_cache_gib,
         gpu_layers=plan.gpu_layers,
         draft_gpu_layers=plan.draft_gpu_layers,
-    )
-
-
-def memory_request(options: ModelOptions) -> MemoryRequest:
-    """Return what the options ask of the memory planner."""
-    return MemoryRequest(
-        slots=options.slots,
-        max_context=options.max_context,
-        kv_cache_tokens=options.kv_cache_tokens,
-        prefix_cache_gib=options.prefix_cache_gib,
-        enable_prefix_caching=options.enable_prefix_caching,
-        allows_int8_kv_cache=options.kv_cache_dtype == "auto",
-        allows_host_layers=options.fit == "on",
-        allows_host_experts=options.n_cpu_moe is AUTO,
-    )
-
-
-def image_request(options: ModelOptions) -> ImageRequest:
-    """Return what the options ask of the image encoder."""
-    from dspark.startup.encoder_choice import ImageRequest
-
-    return ImageRequest(
-        mmproj=options.mmproj,
-        no_mmproj=options.no_mmproj,
-        mmproj_offload=options.mmproj_offload,
-        image_min_tokens=options.image_min_tokens,
-        image_max_tokens=options.image_max_tokens,
     )
 
 

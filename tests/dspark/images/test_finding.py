@@ -13,7 +13,6 @@ from dspark.models.engines.llama_cpp import llama_install
 from dspark.models.families import from_hf
 from dspark.random_models.tiny_pair import SPECIALS, hf_config, target_weights, write_target
 from dspark.startup import encoder_choice, memory
-from dspark.startup.encoder_choice import ImageRequest
 from dspark.startup.settings import ModelOptions
 from dspark.targets.source import locate
 from tests.dspark.hub.local_hub import hub  # noqa: F401 (a fixture)
@@ -169,9 +168,9 @@ def test_what_takes_no_images_says_so_by_name_and_refuses_a_named_encoder(tmp_pa
         ("several ranks", target, True),
     ]
     for words, described, has_paired_rank in refusing:
-        assert words in encoder_choice.choose(described, ImageRequest(), print, has_paired_rank=has_paired_rank).reason
+        assert words in encoder_choice.choose(described, ModelOptions(), print, has_paired_rank=has_paired_rank).reason
         with pytest.raises(UserError, match=words):
-            encoder_choice.choose(described, ImageRequest(mmproj=encoder), print, has_paired_rank=has_paired_rank)
+            encoder_choice.choose(described, ModelOptions(mmproj=encoder), print, has_paired_rank=has_paired_rank)
     for wrong, words in ((tmp_path / "absent.gguf", "no such file"), (tmp_path / "tiny.gguf", "no image encoder")):
         with pytest.raises(UserError, match=words):
             start(options.target, mmproj=wrong)

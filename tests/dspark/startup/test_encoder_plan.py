@@ -9,11 +9,11 @@ from dspark.images.interface import NoImageEncoder
 from dspark.images.mmproj import Mmproj
 from dspark.models.engines.device import EngineDevice
 from dspark.models.engines.footprint import Footprint, Offload, OffloadedPart
-from dspark.startup.encoder_choice import ChosenEncoder, ImageRequest, place
+from dspark.startup.encoder_choice import ChosenEncoder, place
 from dspark.startup.layout import NO_DRAFTER
 from dspark.startup.memory_use import GIB, MemoryAmount
 from dspark.startup.plan import make_plan
-from dspark.startup.request import MemoryRequest
+from dspark.startup.settings import ModelOptions
 
 FILE = Mmproj(Path("mmproj.gguf"), GIB)
 
@@ -25,8 +25,8 @@ def plans(host_gib, vram_gib=0, named=False, mmproj_offload=None):
     target = Footprint(
         max_context=32_768, weight_bytes=8 * GIB, position_bytes=1 << 16, has_kv_pool=True, offload=offload
     )
-    plan_with = partial(make_plan, target, MemoryAmount(host_gib * GIB), MemoryRequest(), NO_DRAFTER, lambda: None)
-    chosen = ChosenEncoder(FILE, ImageRequest(mmproj=FILE.path if named else None, mmproj_offload=mmproj_offload))
+    plan_with = partial(make_plan, target, MemoryAmount(host_gib * GIB), ModelOptions(), NO_DRAFTER, lambda: None)
+    chosen = ChosenEncoder(FILE, ModelOptions(mmproj=FILE.path if named else None, mmproj_offload=mmproj_offload))
     placed, plan = place(chosen, target, plan_with, print)
     where = "nowhere" if isinstance(placed, NoImageEncoder) else "GPU" if placed.on_gpu else "host"
     return where, plan, plan_with()

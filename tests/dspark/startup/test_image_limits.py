@@ -12,7 +12,6 @@ from dspark.images.encoder import MtmdEncoder
 from dspark.images.settings import TowerSettings
 from dspark.models.engines.llama_cpp.library.mtmd import TileGrid
 from dspark.startup import encoder_choice, image_limits
-from dspark.startup.image_limits import TokenLimits
 from dspark.startup.settings import ModelOptions
 from tests.dspark.drafters.on_llama_cpp import tiny
 from tests.support.indexer_models import write_indexer_model
@@ -50,7 +49,7 @@ def test_the_limits_of_gemma_4_follow_the_options(gemma, given, expected, warns)
     options = ModelOptions(gemma, **{"engine": "packed", **given})
     target = model_setup.describe(options)
     lines = []
-    choice = encoder_choice.choose(target, model_setup.image_request(options), lines.append)
+    choice = encoder_choice.choose(target, options, lines.append)
     with closing(encoder_choice.open_encoder(choice, target.engine, lines.append)) as encoder:
         settings = encoder.settings
     assert (settings.min_tokens, settings.max_tokens, settings.max_tile_tokens) == expected
@@ -65,7 +64,7 @@ def test_contradicting_limits_are_refused(gemma):
 def test_only_qwens_default_is_lowered_and_only_on_a_cpu(qwen_mmproj, tmp_path):
     def choose_max_tokens(mmproj, max_tokens=None, on_gpu=False):
         return image_limits.choose(
-            TokenLimits(None, max_tokens), mmproj, max_span_tokens=None, on_gpu=on_gpu
+            ModelOptions(image_max_tokens=max_tokens), mmproj, max_span_tokens=None, on_gpu=on_gpu
         ).max_tokens
 
     assert choose_max_tokens(qwen_mmproj) == 1024

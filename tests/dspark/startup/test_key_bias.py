@@ -6,7 +6,7 @@ import pytest
 from dspark.models.engines.engine import ModelEngineOptions
 from dspark.startup import steps
 from dspark.startup.memory_use import MemoryAmount
-from dspark.startup.request import MemoryRequest
+from dspark.startup.settings import ModelOptions
 from dspark.startup.speculative import SpeculativeConfig
 from dspark.targets.source import locate
 from tests.dspark.drafters.on_llama_cpp import tiny
@@ -26,7 +26,7 @@ def plan_for_many_sizes(path, **options):
     lines = []
     target = steps.describe(locate(str(path)), ModelEngineOptions(**options))
     pair = steps.choose(target, SpeculativeConfig(num_speculative_tokens=0), lines.append)
-    request = MemoryRequest(allows_int8_kv_cache="kv_cache_dtype" not in options)
+    request = ModelOptions(kv_cache_dtype=options.get("kv_cache_dtype", "auto"))
     for free_bytes in np.geomspace(2 << 20, 128 << 20, 30):
         steps.fit(
             pair,

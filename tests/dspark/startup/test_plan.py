@@ -22,7 +22,7 @@ from dspark.startup import memory, steps
 from dspark.startup.layout import DrafterCost
 from dspark.startup.memory_use import MemoryAmount
 from dspark.startup.plan import DrafterFallback, make_plan
-from dspark.startup.request import AUTO, MemoryRequest
+from dspark.startup.request import AUTO
 from dspark.startup.settings import ModelOptions
 from dspark.targets.source import open_target
 from dspark_workers.server import plan_drafter
@@ -35,7 +35,7 @@ def planned(
     memory_gib, config=LLAMA_8B, device="cuda", dtype="bf16", slots=8, host_gib=1000, kv_cache_tokens=AUTO, **drafter
 ):
     free = MemoryAmount(memory_gib * GIB) if device == "cpu" else MemoryAmount(host_gib * GIB, memory_gib * GIB)
-    request = MemoryRequest(slots=slots, kv_cache_tokens=kv_cache_tokens, prefix_cache_gib=0)
+    request = ModelOptions(slots=slots, kv_cache_tokens=kv_cache_tokens, prefix_cache_gib=0)
     return make_plan(engine(config, device, dtype).footprint(), free, request, DrafterCost(**drafter))
 
 
@@ -111,7 +111,7 @@ POOLED = Footprint(
 )
 def test_one_request_may_use_the_whole_pool(memory_gib, state_gib, requested, wanted):
     own = replace(POOLED, slot_bytes=state_gib * GIB)
-    plan = make_plan(own, MemoryAmount(memory_gib * GIB), MemoryRequest(**requested))
+    plan = make_plan(own, MemoryAmount(memory_gib * GIB), ModelOptions(**requested))
     assert sizes_of(plan) == wanted
 
 
@@ -119,13 +119,13 @@ def test_one_request_may_use_the_whole_pool(memory_gib, state_gib, requested, wa
 def test_a_generic_draft_model_comes_after_32k_tokens_and_before_more(memory_gib, drops, tokens):
     drafter = Footprint(max_context=131072, weight_bytes=2 * GIB)
     cost = DrafterCost(workers=[drafter], is_optional=True)
-    plan = make_plan(POOLED, MemoryAmount(memory_gib * GIB), MemoryRequest(), cost)
+    plan = make_plan(POOLED, MemoryAmount(memory_gib * GIB), ModelOptions(), cost)
     assert (plan.drafter_fallback is DrafterFallback.PROMPT_LOOKUP, plan.shape.max_context) == (drops, tokens)
 
 
 def test_one_line_gives_the_plan():
     assert str(planned(1000)) == "context: 131,072 tokens, the model's maximum; up to 8 requests at once"
-    assert str(make_plan(POOLED, MemoryAmount(24 * GIB), MemoryRequest(slots=8))) == (
+    assert str(make_plan(POOLED, MemoryAmount(24 * GIB), ModelOptions(slots=8))) == (
         "context: 65,536 of the model's 131,072 tokens, limited by free memory (see --max-context); up to 8 requests "
         "at once, which share a KV cache of 65,536 tokens; prefix cache: up to 2 GiB of RAM"
     )
@@ -215,7 +215,7 @@ def test_a_worker_on_a_gpu_counts_the_slot_that_takes_the_padding(monkeypatch, s
 
 def test_a_drafter_with_a_window_is_bounded_by_its_rotations():
     own = Footprint(max_context=1 << 20, weight_bytes=10 * GIB, table_bytes=4096, on_gpu=True)
-    assert make_plan(own, MemoryAmount(GIB, 25 * GIB), MemoryRequest(slots=16)).shape.max_context == 65536
+    assert make_plan(own, MemoryAmount(GIB, 25 * GIB), ModelOptions(slots=16)).shape.max_context == 65536
 
 
 def test_a_gpu_that_is_not_used_is_mentioned(tmp_path, monkeypatch, capsys):
@@ -313,7 +313,7 @@ def test_a_recurrent_target_gets_memory_for_its_states_unasked(monkeypatch, opti
 
 def test_states_get_room_at_the_size_of_a_copy_and_not_of_a_slot():
     own = replace(engine().footprint(), slot_bytes=GIB, saved_state_bytes=GIB // 16)
-    requested = MemoryRequest(slots=8, kv_cache_tokens=4096)
+    requested = ModelOptions(slots=8, kv_cache_tokens=4096)
     assert make_plan(own, MemoryAmount(64 * GIB, 80 * GIB), requested).prefix_cache_gib == 2.0
 
 

@@ -15,11 +15,12 @@ from dspark.models.engines.footprint import Footprint, Offload, OffloadedPart
 from dspark.startup.layout import NO_DRAFTER, DrafterCost
 from dspark.startup.memory_use import GIB, MemoryAmount
 from dspark.startup.plan import make_plan
-from dspark.startup.request import AUTO, MemoryRequest
+from dspark.startup.request import AUTO
+from dspark.startup.settings import ModelOptions
 
 LAYERS = 16
 ACTIVATION_BYTES = 200_000
-BARE = MemoryRequest(allows_int8_kv_cache=True, allows_host_experts=True)
+BARE = ModelOptions()
 
 
 @dataclass(frozen=True)
@@ -196,8 +197,8 @@ MOE = Model(dense_gib=2, experts_gib=16)
         (MOE, 24, {}, 16, 0, 512),
         (MOE, 11.5, {}, 16, 10, 2048),
         (MOE, 2.3, {}, 8, 16, 512),
-        (MOE, 11.5, {"allows_host_experts": False}, 9, 0, 512),
-        (MOE, 11.5, {"allows_host_layers": False}, 16, 0, 512),
+        (MOE, 11.5, {"n_cpu_moe": 0}, 9, 0, 512),
+        (MOE, 11.5, {"fit": "off"}, 16, 0, 512),
         (replace(MOE, kind="rpc"), 11.5, {}, 9, 0, 512),
     ],
 )
@@ -222,5 +223,5 @@ def test_mapped_experts_need_no_ram_and_keep_what_32k_tokens_leave(kind):
 def test_torch_does_not_spend_unified_memory_twice():
     target = Model("torch").footprint(0)
     for is_unified in (False, True):
-        plan = make_plan(target, MemoryAmount(14 * GIB, 14 * GIB, is_unified), MemoryRequest())
+        plan = make_plan(target, MemoryAmount(14 * GIB, 14 * GIB, is_unified), ModelOptions())
         assert (plan.peak_usage.gpu_bytes / GIB + plan.prefix_cache_gib <= 13) == is_unified

@@ -10,9 +10,9 @@ from dspark.models.engines.footprint import Footprint, Offload, OffloadedPart
 from dspark.startup import spread
 from dspark.startup.memory_use import GIB, MARGIN_BYTES, MemoryAmount
 from dspark.startup.plan import make_plan
-from dspark.startup.request import MemoryRequest
+from dspark.startup.settings import ModelOptions
 
-REQUEST = MemoryRequest()
+REQUEST = ModelOptions()
 
 
 def device(gib, kind="gpu", backend=RPC):

@@ -121,7 +121,7 @@ def test_a_drafter_without_room_is_left_to_other_machines_if_there_are_any(hub, 
         options = process_setup.draft_engine_options(MACHINE)
         return steps.fit(
             pair,
-            model_setup.memory_request(MACHINE),
+            MACHINE,
             print,
             worker_options=options,
             worker_count=16,

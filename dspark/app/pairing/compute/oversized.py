@@ -23,8 +23,8 @@ from dspark.models.engines.engine import ModelEngine
 from dspark.models.engines.footprint import Footprint
 from dspark.startup import memory, spread
 from dspark.startup.memory_use import GIB, MARGIN_BYTES, MemoryAmount, count_usable_bytes
-from dspark.startup.request import MemoryRequest, given_or
-from dspark.startup.settings import ComputeMode, JoiningOptions
+from dspark.startup.request import given_or
+from dspark.startup.settings import ComputeMode, JoiningOptions, ModelOptions
 from dspark.startup.stage_caches import CacheSizes
 from dspark.startup.stage_cuts import count_layer_bytes
 
@@ -61,7 +61,7 @@ class FixedSplit:
         return MemoryAmount(int(pooled_bytes + margin_bytes))
 
 
-def _find_cache_size_bounds(footprint: Footprint, request: MemoryRequest) -> CacheSizes:
+def _find_cache_size_bounds(footprint: Footprint, request: ModelOptions) -> CacheSizes:
     """Return the smallest and largest KV cache sizes. The actual size is chosen once the guests are known."""
     sizes = CacheSizes.of(spread.find_smallest_shape(footprint, request))
     longest_tokens = given_or(request.max_context, given_or(request.kv_cache_tokens, footprint.max_context))
@@ -74,7 +74,7 @@ def _find_cache_size_bounds(footprint: Footprint, request: MemoryRequest) -> Cac
 def wait_for_guests(
     guests: PairedGuests,
     engine: ModelEngine,
-    request: MemoryRequest,
+    request: ModelOptions,
     joining: JoiningOptions,
     report_wait: Callable[[str], None] = lambda reason: None,
     *,

@@ -10,8 +10,7 @@ from dspark.app.pairing.compute import oversized
 from dspark.parallel import paired
 from dspark.process.health import progress
 from dspark.process.memory import host_memory
-from dspark.startup.request import MemoryRequest
-from dspark.startup.settings import ComputeMode, JoiningOptions
+from dspark.startup.settings import ComputeMode, JoiningOptions, ModelOptions
 from tests.dspark.parallel import pipelines
 
 
@@ -20,7 +19,7 @@ def test_a_server_that_cannot_be_the_last_stage_says_so_and_waits_for_nobody(mon
     engine.name = "packed"
     monkeypatch.setattr(host_memory, "memory_limits", lambda: [1000])
     joining = replace(JoiningOptions(), compute=ComputeMode.STAGES)
-    assert oversized.wait_for_guests(mock.Mock(), engine, MemoryRequest(), joining, has_image_encoder=False) is None
+    assert oversized.wait_for_guests(mock.Mock(), engine, ModelOptions(), joining, has_image_encoder=False) is None
     assert "the server itself needs" in "".join(capsys.readouterr())
 
 
@@ -47,8 +46,6 @@ def test_a_forced_layout_waits_a_while_if_other_programs_hold_the_memory(monkeyp
     report_wait = mock.Mock()
     with mock.patch.object(oversized, "say") as say:
         joining = replace(JoiningOptions(), compute=mode)
-        split = oversized.wait_for_guests(
-            guests, engine, MemoryRequest(), joining, report_wait, has_image_encoder=False
-        )
+        split = oversized.wait_for_guests(guests, engine, ModelOptions(), joining, report_wait, has_image_encoder=False)
     assert split is None
     assert any("waiting" in call.args[0] for call in say.call_args_list) == waits

@@ -21,7 +21,6 @@ from dspark.models.files.gguf_container import GgufContainer
 from dspark.startup import drafter_choice, siblings, steps
 from dspark.startup.drafter_choice import CompanionTerms
 from dspark.startup.memory_use import MemoryAmount
-from dspark.startup.request import MemoryRequest
 from dspark.startup.settings import ModelOptions
 from dspark_proto.join.messages import Status
 from tests.dspark.drafters.on_llama_cpp import tiny
@@ -161,7 +160,7 @@ def test_a_workers_dtype_that_needs_llama_cpp_gives_the_next_choice(target, monk
     pair, said = choose(target)  # only the plan learns the options
     monkeypatch.setitem(drafter_choice.SHIPPED, drafter_choice.model_fingerprint(str(target)), target.parent / "absent")
     steps.fit(
-        pair, MemoryRequest(), said.append, worker_options=ModelEngineOptions(dtype="fp32"), worker_count=1, free=FREE
+        pair, ModelOptions(), said.append, worker_options=ModelEngineOptions(dtype="fp32"), worker_count=1, free=FREE
     )
     assert any("drafts come from the bundled DSpark drafter" in line for line in said)
 

@@ -15,7 +15,7 @@ from dspark.models.engines.engine import ModelEngineOptions
 from dspark.models.files.gguf_container import GgufContainer
 from dspark.startup import drafter_choice, steps
 from dspark.startup.memory_use import MemoryAmount
-from dspark.startup.request import MemoryRequest
+from dspark.startup.settings import ModelOptions
 from dspark.startup.speculative import SpeculativeConfig
 from dspark.startup.worker_origin import WorkerOrigin
 from dspark.targets.outline import open_outline
@@ -238,7 +238,7 @@ def test_a_companion_that_is_too_large_gives_a_warning_and_the_next_choice(folde
     for too_large, method in ((["DSPARK"], "dflash"), (["DSPARK", "DFLASH"], None)):
         pair, said = choose(folder / "llama-F32.gguf")
         how = {"worker_options": ModelEngineOptions(), "worker_count": 1, "free": MemoryAmount(8 << 30)}
-        pair, plan = steps.fit(pair, MemoryRequest(), said.append, **how)
+        pair, plan = steps.fit(pair, ModelOptions(), said.append, **how)
         assert (pair.companion_method, plan.fits) == (method, True)
         assert sum("would take memory from the target" in line for line in said) == len(too_large)
     assert pair.speculative.is_prompt_lookup

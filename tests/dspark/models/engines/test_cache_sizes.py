@@ -108,7 +108,7 @@ def serve_on_one_slot(file, engine_name):
     )
     process_setup.prepare(options)
     pair = standalone.open_pair(options, '{"num_speculative_tokens": 0}')
-    plan = make_plan(pair.engine.footprint(), MemoryAmount(64 * GIB), model_setup.memory_request(options))
+    plan = make_plan(pair.engine.footprint(), MemoryAmount(64 * GIB), options)
     settings = verifier_setup.spark_settings(
         model_setup.fit(options, pair), VerifierOptions(decoding=DecodingOptions())
     )

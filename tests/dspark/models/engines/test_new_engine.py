@@ -32,7 +32,6 @@ from dspark.models.text.tokenizer import ChatTokenizer
 from dspark.random_models.gguf_writer import new_gguf
 from dspark.startup.memory_use import MemoryAmount
 from dspark.startup.plan import make_plan
-from dspark.startup.request import MemoryRequest
 from dspark.startup.settings import ModelOptions, ParallelismOptions
 from dspark.startup.worker_origin import WorkerOrigin
 from dspark.targets.source import GgufSource, open_target
@@ -237,7 +236,7 @@ def test_the_context_is_planned_from_the_description(reciter):
     def tokens(**changes):
         engine.description = replace(engine.description, **changes)
         return make_plan(
-            engine.footprint(), MemoryAmount((1 + 4 * 8 * 17) << 20), MemoryRequest(slots=8)
+            engine.footprint(), MemoryAmount((1 + 4 * 8 * 17) << 20), ModelOptions(slots=8)
         ).shape.max_context
 
     assert tokens() == 16384  # a quarter of the memory beside the weights gives each slot 17 MiB

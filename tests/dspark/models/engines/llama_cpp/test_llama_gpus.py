@@ -23,7 +23,6 @@ from dspark.models.engines.llama_cpp import library, llama_install, offload
 from dspark.startup import memory
 from dspark.startup.memory_use import MARGIN_BYTES, CacheShape, MemoryAmount, gpu_usage, usable_vram_bytes
 from dspark.startup.plan import MIN_CONTEXT_TOKENS, make_plan
-from dspark.startup.request import MemoryRequest
 from dspark.startup.settings import DraftingOptions, LinkOptions, ModelOptions, WorkerHttp
 from dspark.targets.source import open_target
 from dspark_spark.engine.pacing.pass_times import MAX_PROFILED_TOKENS
@@ -60,7 +59,7 @@ def needs(engine, slots, tokens):
 
 def context_of(engine, host, slots, **changes):
     own = replace(engine.footprint(), cache_is_cleared=False, **changes)
-    return make_plan(own, MemoryAmount(host), MemoryRequest(slots=slots)).shape.max_context
+    return make_plan(own, MemoryAmount(host), ModelOptions(slots=slots)).shape.max_context
 
 
 @pytest.fixture(scope="module")
@@ -200,7 +199,7 @@ def test_the_blocks_of_an_mtp_head_count_as_layers_and_take_nothing(plug_in, tmp
     assert (with_mtp.weight_bytes, with_mtp.kv_fraction) == (head.weight_bytes, 0)
     assert (whole.weight_bytes, whole.kv_fraction) == (plain[-2].weight_bytes, 1)
     assert (
-        make_plan(engine.footprint(), MemoryAmount(GIB), MemoryRequest(slots=1, max_context=16)).gpu_layers.offloaded
+        make_plan(engine.footprint(), MemoryAmount(GIB), ModelOptions(slots=1, max_context=16)).gpu_layers.offloaded
         == LAYERS + 1
     )
 
