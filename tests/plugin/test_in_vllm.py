@@ -20,7 +20,7 @@ from dspark.random_models.tiny_pair import hf_config, write_drafter, write_targe
 from dspark.startup.speculative import EMBEDDED_DRAFTER
 from dspark.targets.source import open_target
 from dspark.training import portable
-from dspark_workers.server import WorkerSettings, build
+from dspark_workers.server import build
 from tests.conftest import TinyPair
 from tests.dspark.drafters.deepseek_v4.checkpoints import CODED, write_model
 from tests.lab.proof.chi_square import chi_square
@@ -41,6 +41,7 @@ from tests.plugin.real_vllm import (
     with_plugin,
 )
 from tests.support.processes import wait_until
+from tests.support.settings import worker_settings
 from tests.support.worker_thread import serving
 
 pytestmark = NEEDS_RIG
@@ -267,7 +268,7 @@ def test_taps_reach_the_worker_through_three_pipeline_stages(pair, monkeypatch):
         add_taps(drafter, slot, first, taps)
 
     monkeypatch.setattr(BlockDrafter, "add_taps", recording)
-    worker = build(WorkerSettings("tcp://127.0.0.1:0", str(pair.target), pair.drafter, threads=1, copy=False))
+    worker = build(worker_settings("tcp://127.0.0.1:0", str(pair.target), pair.drafter, threads=1, copy=False))
     with (
         serving(worker) as address,
         vllm(pair.target, "--pipeline-parallel-size", 3, speculative=remote(pair, address)) as server,
@@ -300,7 +301,7 @@ def test_a_worker_drafts_with_the_mtp_head_of_a_hybrid_target(tmp_path, monkeypa
             add(drafter, slot, first, more)
 
         monkeypatch.setattr(MtpDrafter, name, recording)
-    worker = build(WorkerSettings("tcp://127.0.0.1:0", str(target), None, threads=1, stop_below=0.0))
+    worker = build(worker_settings("tcp://127.0.0.1:0", str(target), None, threads=1, stop_below=0.0))
     options = ("--dtype", "bfloat16", "--language-model-only", "--enable-prefix-caching")
     options += ("--max-model-len", 512, "--max-num-batched-tokens", 256)
     prompt = [token for prompt in PROMPTS[6:] for token in prompt]

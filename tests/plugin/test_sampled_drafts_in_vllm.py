@@ -17,7 +17,7 @@ from dspark.sampling.dyadic import greedy_row
 from dspark.sampling.processors import SamplingPolicy, target_row
 from dspark.targets.source import open_target
 from dspark_vllm.requests import new_request
-from dspark_workers.server import WorkerSettings, build
+from dspark_workers.server import build
 from tests.conftest import TinyPair
 from tests.lab.fake_vllm import request_data
 from tests.plugin.real_vllm import ACCEPTED, NEEDS_RIG, PATIENCE_S, PROMPTS, logits_of, remote, vllm
@@ -25,6 +25,7 @@ from tests.plugin.sampler.cases import DEPTH, FILLER
 from tests.plugin.sampler.random_numbers import coin_at, exact_round, noise_words_at
 from tests.support.drafts import tamper
 from tests.support.processes import wait_until
+from tests.support.settings import worker_settings
 from tests.support.worker_thread import serving
 
 pytestmark = NEEDS_RIG
@@ -73,7 +74,7 @@ def test_seeded_answers_are_those_of_exact_verification_while_chunks_are_deferre
     monkeypatch.setenv("DSPARK_RIG_ASYNC", "1")
     target = write_target(tmp_path / "target", scale=0.04, head_dim=32, max_position_embeddings=256)
     pair = TinyPair(target, write_drafter(tmp_path / "drafter", target))
-    worker = build(WorkerSettings("tcp://127.0.0.1:0", str(target), pair.drafter, threads=1, copy=False))
+    worker = build(worker_settings("tcp://127.0.0.1:0", str(target), pair.drafter, threads=1, copy=False))
     proposals = {}
     taps = {}
     add_taps = BlockDrafter.add_taps

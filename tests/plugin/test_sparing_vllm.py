@@ -21,10 +21,11 @@ from dspark.targets.source import open_target
 from dspark.training import portable
 from dspark_vllm import recording
 from dspark_vllm.tap_plan import HIT_MARGIN_TOKENS
-from dspark_workers.server import WorkerSettings, build
+from dspark_workers.server import build
 from tests.conftest import TinyPair, worker_arguments
 from tests.plugin.real_vllm import NEEDS_RIG, PATIENCE_S, PROMPTS, VERIFIED, check_greedy, in_python, remote, vllm
 from tests.support.processes import wait_until
+from tests.support.settings import worker_settings
 from tests.support.worker_thread import serving
 
 pytestmark = NEEDS_RIG
@@ -91,7 +92,7 @@ def test_an_outage_costs_no_rows_and_a_long_prompt_brings_only_its_end(pair, tmp
 
     monkeypatch.setattr(BlockDrafter, "add_taps", noting)
     first = LocalWorker(worker_arguments(pair, dtype="fp32"), restart=False)
-    second = build(WorkerSettings("tcp://127.0.0.1:0", str(pair.target), pair.drafter, threads=1))
+    second = build(worker_settings("tcp://127.0.0.1:0", str(pair.target), pair.drafter, threads=1))
     workers.write_text(first.endpoint)
     config = remote(pair, None, depth=DEPTH, plugin={"workers": [], "workers_file": str(workers)})
     sizes = ("--max-model-len", 2048, "--max-num-batched-tokens", 300)
@@ -123,7 +124,7 @@ def test_a_replay_of_vllms_own_drafts_tells_a_right_network_from_wrong_ones(tmp_
 
     def exit_code(label, change):
         monkeypatch.setattr(BlockDrafter, "add_taps", lambda *given: add_taps(*given[:3], change(given[3])))
-        worker = build(WorkerSettings("tcp://127.0.0.1:0", name, export, threads=1, copy=False))
+        worker = build(worker_settings("tcp://127.0.0.1:0", name, export, threads=1, copy=False))
         with serving(worker) as address:
             result = CliRunner().invoke(app, ["check", address, "--timeout", "60", "--replay", str(file)])
         print(label, *(line for line in result.stdout.splitlines() if "agree" in line or "tcp:" in line), sep="\n")

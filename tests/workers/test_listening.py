@@ -16,7 +16,8 @@ from dspark.native import step_library
 from dspark.startup.settings import HttpOptions
 from dspark_proto.transports import Security
 from dspark_proto.transports.endpoint import completed
-from dspark_workers.server import WorkerSettings, _listen
+from dspark_workers.server import _listen
+from tests.support.settings import worker_settings
 
 
 @pytest.mark.parametrize(
@@ -39,7 +40,7 @@ def test_a_host_name_that_is_loopback_on_its_own_machine_is_said(
     secret.touch(0o600)
     secret.write_text("0123456789abcdef")
     listen = f"plain+tcp://{host}:0"
-    _listen(WorkerSettings(listen, "target", tmp_path, security=Security(psk_file=secret))).close()
+    _listen(worker_settings(listen, "target", tmp_path, security=Security(psk_file=secret))).close()
     messages = [record.getMessage() for record in caplog.records]
     assert len(messages) == warned
     assert all(listen in text and "0.0.0.0" in text for text in messages)
@@ -65,8 +66,9 @@ def test_a_worker_on_native_passes_does_without_torch() -> None:
     script = (
         "import sys\n"
         "from dspark.startup.speculative import EMBEDDED_DRAFTER\n"
-        "from dspark_workers.server import WorkerSettings, build\n"
-        "build(WorkerSettings('tcp://127.0.0.1:0', 'embedded', EMBEDDED_DRAFTER, dtype='packed'))\n"
+        "from dspark_workers.server import build\n"
+        "from tests.support.settings import worker_settings\n"
+        "build(worker_settings('tcp://127.0.0.1:0', 'embedded', EMBEDDED_DRAFTER, dtype='packed'))\n"
         "print('torch' in sys.modules)"
     )
     done = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, timeout=120)
@@ -100,14 +102,14 @@ def test_scheme_and_port_may_be_left_out(typed, meant):
 )
 def test_an_address_that_cannot_be_bound_has_a_remedy(typed, remedy):
     with pytest.raises(UserError, match=remedy):
-        _listen(WorkerSettings(completed(typed), "target", None, security=Security(pinned_psk=b"0123456789abcdef")))
+        _listen(worker_settings(completed(typed), "target", None, security=Security(pinned_psk=b"0123456789abcdef")))
 
 
 def test_a_worker_prints_the_command_for_the_other_side(monkeypatch):
     monkeypatch.setattr(discovery, "local_addresses", lambda: ["172.17.0.1", "192.168.1.7"])
 
     def command(endpoint, target="org/big", drafter=None):
-        settings = WorkerSettings(endpoint, target, drafter, security=Security(psk_file=Path("/home/me/s")))
+        settings = worker_settings(endpoint, target, drafter, security=Security(psk_file=Path("/home/me/s")))
         return "".join(connect_hint.lines(settings, endpoint)[1:2]).strip()
 
     assert command("tcp://127.0.0.1:7777") == ""

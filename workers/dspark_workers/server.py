@@ -15,9 +15,10 @@ import time
 from collections.abc import Callable
 from contextlib import ExitStack
 from copy import replace
-from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING
+
+from msgspec import Struct
 
 from dspark import system
 from dspark.drafters.answers.folder import AnswerFile
@@ -39,9 +40,10 @@ from dspark.process.health import progress
 from dspark.process.memory import garbage
 from dspark.process.output import logs
 from dspark.startup import memory
+from dspark.startup.capacity import WORKER_SLOTS
 from dspark.startup.plan import MemoryPlan, make_plan
-from dspark.startup.request import AUTO, Auto, given_or
-from dspark.startup.settings import ModelOptions
+from dspark.startup.request import AUTO, given_or
+from dspark.startup.settings import AnswerMemoryOptions, DraftingOptions, ModelOptions, WorkerHttp
 from dspark.targets import token_table
 from dspark.targets.outline import TargetOutline, open_outline
 from dspark_proto import HelloParameters, LocalProtocolError, spoken_versions
@@ -54,7 +56,6 @@ from dspark_proto.transports.inproc import IN_PROCESS
 from dspark_workers import activity
 from dspark_workers.draft_savings import gains_from_five_bits, gains_from_shortlist
 from dspark_workers.health import WorkerHealth, serve_health
-from dspark_workers.idle_work import WorkAhead
 from dspark_workers.worker import Worker
 
 if TYPE_CHECKING:
@@ -80,75 +81,56 @@ NO_SHORTLIST_MESSAGE = (
 )
 
 
-@dataclass(frozen=True, slots=True)
-class WorkerSettings:
-    """The settings of a worker process, which are mostly the options of `dspark worker`.
-
-    - `slots` is the number of concurrent requests, and `max_context` bounds the positions in a slot. `AUTO` derives
-      that from the drafter and the memory.
-    - `security` protects the link. An address that other machines can reach needs a secret, CURVE keys or TLS files.
-    - `parent_pid` is set if `dspark serve` or `dspark join` has started this worker.
-    - `copy` enables prompt lookup. `work_ahead` lets the worker draft while the target verifies.
-    - `stop_below` ends a chain of drafts once it is less likely than this to be accepted in full.
-    - `draft_shortlist` limits the LM head to this many token ids, and `draft_reach` is the draft context window.
-    - `draft_turns` holds the turn markers of a draft model's chat template. Only `dspark join` sets it.
-    - `remember_answers` drafts from earlier answers too. An `answers_folder` implies it.
-    - `allow_v1` also serves verifiers of wire version 1, which take greedy drafts without distributions.
-    - `group` holds the ranks of a sharded drafter.
-    """
+class WorkerSettings(Struct, frozen=True, kw_only=True):
+    """The settings of a worker, which are mostly the options of `dspark worker`."""
 
     endpoint: str
-    target: str
+    model: ModelOptions
+    """The target, and the sizes of the drafter's KV cache."""
+    engine_options: ModelEngineOptions
+    """The backend that computes the drafter, with its dtype and threads resolved."""
     drafter: Path | None
-    device: str = "cpu"
-    dtype: str = "fp32"
-    engine: str = "auto"
-    slots: int = 16
-    max_context: int | Auto = 2048
-    kv_cache_tokens: int | Auto = AUTO
-    threads: int = 2
-    security: Security = field(default_factory=Security)
-    parent_pid: int | None = None
-    copy: bool = True
-    work_ahead: WorkAhead = "auto"
-    stop_below: float | None = None
-    draft_block_size: int | None = None
-    draft_shortlist: int | None = None
-    draft_reach: int | None = None
-    draft_turns: tuple[str, ...] | None = None
-    remember_answers: bool = False
-    answers_folder: Path | None = None
+    drafting: DraftingOptions
+    remembering: AnswerMemoryOptions
+    http: WorkerHttp
+    security: Security
+    """The protection of the link. An address that other machines can reach needs a secret, CURVE keys or TLS files."""
     allow_v1: bool = False
-    digest_whole_files: bool = False
-    http_host: str = "127.0.0.1"
-    http_port: int | None = None
+    """Whether to serve verifiers of wire version 1 too, which take greedy drafts without distributions."""
+    parent_pid: int | None = None
+    """The process of `dspark serve` or `dspark join`, if that has started this worker."""
+    draft_turns: tuple[str, ...] | None = None
+    """The turn markers of a draft model's chat template. Only `dspark join` sets them."""
     group: RankGroup | None = None
-    engine_options: ModelEngineOptions = field(default_factory=ModelEngineOptions)
+    """The ranks of a sharded drafter."""
+
+    @property
+    def slots(self) -> int:
+        return given_or(self.model.slots, WORKER_SLOTS)
 
 
 def find_drafter(settings: WorkerSettings) -> tuple[TargetOutline, DrafterKind, DrafterSpec, LoadSettings]:
     """Return the target, the drafter and how to load it. Raises ModelConfigError if they are incompatible."""
-    target = open_outline(settings.target, settings.digest_whole_files, partial_download=True)
+    target = open_outline(settings.model.target, settings.model.digest_whole_files, partial_download=True)
     if settings.drafter is None:
         from dspark.startup.drafter_choice import default_drafter  # it imports pydantic, which a local worker can skip
 
-        location = default_drafter(settings.target, "--drafter ORG/NAME", logger.info, outline=target)
+        location = default_drafter(settings.model.target, "--drafter ORG/NAME", logger.info, outline=target)
     else:
         location = settings.drafter.as_posix()  # a name on the hub must keep its slash on Windows
-    location = mtp.head_location(settings.target) if location == mtp.METHOD else location
+    location = mtp.head_location(settings.model.target) if location == mtp.METHOD else location
     kind = kind_of(location)
-    may_use_llama_cpp = kind is mtp and settings.draft_shortlist is None
+    may_use_llama_cpp = kind is mtp and settings.drafting.draft_shortlist is None
     if may_use_llama_cpp and on_llama_cpp.should_run_mtp(location, settings.engine_options):
         kind = on_llama_cpp
-    if 0 < (settings.draft_reach or 0) < MIN_DRAFT_WINDOW:
-        raise UserError(
-            f"--draft-reach {settings.draft_reach}: give at least {MIN_DRAFT_WINDOW}, or 0 for the whole text"
-        )
-    spec = with_draft_window(kind.read(location, target.config), settings.draft_reach)
+    draft_reach = settings.drafting.draft_reach
+    if 0 < (draft_reach or 0) < MIN_DRAFT_WINDOW:
+        raise UserError(f"--draft-reach {draft_reach}: give at least {MIN_DRAFT_WINDOW}, or 0 for the whole text")
+    spec = with_draft_window(kind.read(location, target.config), draft_reach)
     if isinstance(spec, GraphSpec):
         spec.check_runs_in_worker()
     loading = _make_load_settings(settings, spec)
-    if settings.draft_shortlist is not None and not _supports_shortlist(kind, spec, loading):
+    if settings.drafting.draft_shortlist is not None and not _supports_shortlist(kind, spec, loading):
         raise UserError(f"--draft-shortlist: {spec.location} {NO_SHORTLIST_MESSAGE}")
     return target, kind, spec, loading
 
@@ -159,24 +141,25 @@ def _supports_shortlist(kind: DrafterKind, spec: DrafterSpec, loading: LoadSetti
 
 def _make_load_settings(settings: WorkerSettings, spec: DrafterSpec) -> LoadSettings:
     """Convert the worker's settings to the settings with which its drafter is loaded."""
-    requested_context = given_or(settings.max_context, spec.max_context)
+    requested_context = given_or(settings.model.max_context, spec.max_context)
     max_context = min(requested_context, spec.max_context, spec.draft_window or spec.max_context)
+    engine_options = settings.engine_options
     return LoadSettings(
-        settings.device,
-        settings.dtype,
+        engine_options.device,
+        engine_options.dtype,
         settings.slots,
         max_context,
-        settings.threads,
-        settings.copy,
+        engine_options.threads,
+        settings.drafting.copy,
         settings.group,
-        settings.stop_below,
-        _block_size(spec, settings.draft_block_size),
-        work_ahead=settings.work_ahead == "on",
-        engine=settings.engine,
-        engine_options=settings.engine_options,
-        shortlist=settings.draft_shortlist,
+        settings.drafting.stop_below,
+        _block_size(spec, settings.drafting.draft_block_size),
+        work_ahead=settings.drafting.work_ahead == "on",
+        engine=engine_options.engine,
+        engine_options=engine_options,
+        shortlist=settings.drafting.draft_shortlist,
         turns=settings.draft_turns,
-        kv_cache_tokens=given_or(settings.kv_cache_tokens, None),
+        kv_cache_tokens=given_or(settings.model.kv_cache_tokens, None),
     )
 
 
@@ -233,7 +216,7 @@ def build(settings: WorkerSettings, at_exit: AtExit = lambda close: None) -> Wor
     llama_cpp_option = replace(loading.options, role="draft model").needs_llama
     if llama_cpp_option and not isinstance(spec, ModelSpec | GraphSpec):
         logger.warning("%s has no effect: llama.cpp computes GGUFs only, and not %s", llama_cpp_option, spec.location)
-    plan = plan_drafter(spec, loading, chooses_context=settings.max_context is AUTO)
+    plan = plan_drafter(spec, loading, chooses_context=settings.model.max_context is AUTO)
     has_pool = plan.shape.is_pool_shared and spec.footprint(loading.options).has_kv_pool
     kv_cache_tokens = plan.shape.kv_cache_tokens + loading.slots * SPARE_TOKENS_PER_SLOT if has_pool else None
     context = plan.context
@@ -273,7 +256,7 @@ def build_beside(
     settings: WorkerSettings, target: TargetOutline, spec: DrafterSpec, beside: ColocatedTarget, at_exit: AtExit
 ) -> Worker:
     """Build a worker inside a verifier's process, which has already planned the memory and downloaded the files."""
-    if settings.draft_shortlist is not None:
+    if settings.drafting.draft_shortlist is not None:
         raise UserError(f"--draft-shortlist: {spec.location} {NO_SHORTLIST_MESSAGE}")
     loading = replace(_make_load_settings(settings, spec), colocated_target=beside)
     if loading.kv_cache_tokens:
@@ -305,9 +288,10 @@ def _load_worker(
         versions=spoken_versions(compatibility, drafter=True, allow_v1=settings.allow_v1),
         authentication=None if settings.endpoint == IN_PROCESS else _authentication(settings),
     )
-    answers = AnswerMemory() if settings.remember_answers or settings.answers_folder else None
-    if settings.answers_folder:
-        at_exit(AnswerFile(settings.answers_folder, "worker", compatibility.target_identity, answers).close)
+    answers_folder = settings.remembering.answers_folder
+    answers = AnswerMemory() if settings.remembering.remember_answers or answers_folder else None
+    if answers_folder:
+        at_exit(AnswerFile(answers_folder, "worker", compatibility.target_identity, answers).close)
     worker = Worker(
         kind.load(spec.location, target, loading),
         parameters,
@@ -315,7 +299,7 @@ def _load_worker(
         length=loading.max_context,
         window=window_of(spec, loading.max_context),
         pool=loading.kv_cache_tokens,
-        ahead=settings.work_ahead,
+        ahead=settings.drafting.work_ahead.value,
         answers=answers,
     )
     worker.log.names = ModelNames(target.name, spec.location.as_posix())
@@ -356,9 +340,9 @@ def serve(settings: WorkerSettings, on_ready: Callable[[str], None]) -> None:
 
     health = WorkerHealth(settings.slots, exit_if_restartable)
     with (
-        serve_health(health, settings.http_host, settings.http_port),
+        serve_health(health, settings.http.http_host, settings.http.http_port),
         certificates.watch_expiry(settings.security.tls, health.alarms),
-        device_health.probe_on_error(settings.device),
+        device_health.probe_on_error(settings.engine_options.device),
         ExitStack() as files,
     ):
         worker = build(settings, files.callback)
@@ -381,7 +365,7 @@ def _run(worker: Worker, settings: WorkerSettings, health: WorkerHealth, on_read
     server = _listen(settings)
     worker.attach_transport(server)
     health.worker = worker
-    device = device_health.DeviceWatch(settings.device)
+    device = device_health.DeviceWatch(settings.engine_options.device)
     try:
         on_ready(server.endpoint)
         with health.watchdog.watching(progress.read_deadline_s()):

@@ -30,12 +30,12 @@ def lines(settings: WorkerSettings, endpoint: str) -> list[str]:
         remarks.append(f"Instead of {hosts[0]}, you can give {' or '.join(hosts[1:])}. A name outlasts a new address.")
     # Only without a name does `serve` quantise its default model, which is much faster.
     words = ["dspark", "serve"]
-    if settings.target != default_pair.TARGET:
-        words.append(settings.target)
+    if settings.model.target != default_pair.TARGET:
+        words.append(settings.model.target)
     words += ["--worker", str(Address(bound.scheme, hosts[0], bound.port)).removeprefix("tcp://")]
     if settings.drafter:
         words += ["--drafter", settings.drafter.as_posix()]
-    if settings.digest_whole_files:
+    if settings.model.digest_whole_files:
         words.append("--digest-whole-files")
     words += _security_arguments(settings.security)
     if secret_file := settings.security.psk_file:

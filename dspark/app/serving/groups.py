@@ -106,7 +106,7 @@ def run_worker(place: RankPlacement, options: ModelOptions, link: LinkOptions, s
             drafter_spec, load_settings, chooses_context=True, device_count=device_count, total=not place.owns_group
         )
         options = replace(options, max_context=plan.shape.max_context)
-        settings = replace(settings, max_context=plan.shape.max_context)
+        settings = replace(settings, model=replace(settings.model, max_context=plan.shape.max_context))
     drafter_digest = (
         drafter_spec.weights_digest(source.digest_whole_files) if isinstance(drafter_spec, CheckpointSpec) else None
     )
@@ -125,8 +125,9 @@ def run_worker(place: RankPlacement, options: ModelOptions, link: LinkOptions, s
         "--drafter",
         drafter_spec.location.as_posix(),
     ]
-    arguments += ["--draft-block-size", str(settings.draft_block_size)] if settings.draft_block_size else []
-    arguments += ["--draft-reach", str(settings.draft_reach)] if settings.draft_reach is not None else []
+    drafting = settings.drafting
+    arguments += ["--draft-block-size", str(drafting.draft_block_size)] if drafting.draft_block_size else []
+    arguments += ["--draft-reach", str(drafting.draft_reach)] if drafting.draft_reach is not None else []
     with _rank_process(place, options, link, ["worker", *arguments], facts).joined() as group:
         if place.rank == 0:
             worker_setup.serve_drafts(replace(settings, group=group))

@@ -18,8 +18,6 @@ from dspark.app.serving import connect_hint, link_keys, local_worker, pinned_nam
 from dspark.process.children import link as parent_link
 from dspark.process.hardware.device_health import check_device
 from dspark.process.output import logs
-from dspark.startup.capacity import WORKER_SLOTS
-from dspark.startup.request import given_or
 from dspark.startup.settings import (
     AnswerMemoryOptions,
     DraftingOptions,
@@ -168,34 +166,17 @@ def worker_settings(
     from dspark.hub import hub
     from dspark_workers.server import WorkerSettings
 
-    runtime = process_setup.resolve_runtime(options)
-    remembering = remembering or AnswerMemoryOptions()
     return WorkerSettings(
         endpoint=listen,
-        drafter=drafter,
-        parent_pid=parent_pid,
-        target=hub.canonical_name(options.target),
-        device=options.device,
-        dtype=runtime.dtype,
-        threads=runtime.threads,
-        engine=options.engine,
+        model=replace(options, target=hub.canonical_name(options.target)),
         engine_options=process_setup.engine_options(options),
-        slots=given_or(options.slots, WORKER_SLOTS),
-        max_context=options.max_context,
-        kv_cache_tokens=options.kv_cache_tokens,
-        digest_whole_files=options.digest_whole_files,
-        copy=drafting.copy,
-        work_ahead=drafting.work_ahead.value,
-        stop_below=drafting.stop_below,
-        draft_block_size=drafting.draft_block_size,
-        draft_shortlist=drafting.draft_shortlist,
-        draft_reach=drafting.draft_reach,
-        remember_answers=remembering.remember_answers,
-        answers_folder=remembering.answers_folder,
+        drafter=drafter,
+        drafting=drafting,
+        remembering=remembering or AnswerMemoryOptions(),
+        http=http,
         security=security,
         allow_v1=link.allow_v1,
-        http_host=http.http_host,
-        http_port=http.http_port,
+        parent_pid=parent_pid,
     )
 
 

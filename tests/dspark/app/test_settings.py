@@ -77,8 +77,14 @@ def test_options_reach_the_worker(monkeypatch):
     monkeypatch.setattr(worker_setup, "check_device", lambda device: None)
     http, remembering = changed(WorkerHttp), changed(AnswerMemoryOptions)
     settings = worker_setup.worker_settings(MODEL, DRAFTING, LINK, http, Path("d"), "tcp://a:1", 1, remembering)
-    assert_arrived(settings, MODEL, DRAFTING, LINK, http, remembering)
-    assert settings.max_context == MODEL.max_context
+    assert_arrived(settings.engine_options, MODEL)
+    assert (settings.model, settings.drafting, settings.remembering, settings.http) == (
+        MODEL,
+        DRAFTING,
+        remembering,
+        http,
+    )
+    assert (settings.slots, settings.allow_v1) == (MODEL.slots, LINK.allow_v1)
 
 
 def test_options_reach_the_endpoint():

@@ -12,6 +12,7 @@ from dspark.targets.outline import open_outline
 from dspark_workers import server
 from tests.dspark.drafters import bigram_kind
 from tests.support.rig import build_rig, load_parts
+from tests.support.settings import worker_settings
 
 PROMPT = [5, 6, 7]
 
@@ -29,7 +30,7 @@ def test_a_registered_kind_drafts_and_changes_no_text(tiny_pair, tmp_path, monke
     drafter = speculative.resolve(config, target.name, target.config)
     identity = drafter.config.compatibility(target, tokenizer_hash(parts.tokenizer))
     # AUTO is a worker's default: it plans its context from the kind's sizes.
-    worker = server.build(server.WorkerSettings("tcp://127.0.0.1:0", str(tiny_pair.target), tmp_path, max_context=AUTO))
+    worker = server.build(worker_settings("tcp://127.0.0.1:0", str(tiny_pair.target), tmp_path, max_context=AUTO))
     rig = build_rig(replace(parts, drafter=drafter, compatibility=identity), worker=worker)
 
     assert rig.answer(PROMPT).ids == text

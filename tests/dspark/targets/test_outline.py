@@ -17,7 +17,8 @@ from dspark.random_models.gguf_writer import byte_vocabulary, new_gguf
 from dspark.targets.identity import tokenizer_hash
 from dspark.targets.outline import open_outline
 from dspark.targets.source import open_target
-from dspark_workers.server import WorkerSettings, build
+from dspark_workers.server import build
+from tests.support.settings import worker_settings
 
 SIZES = {"hidden_size": 64, "vocab_size": 288, "num_hidden_layers": 4}
 EMBEDDING, HEAD = torch.ones(288, 64), torch.full((288, 64), 2.0)
@@ -39,7 +40,7 @@ def foreign(directory, config=SIZES, embedding="model.embed_tokens", head="lm_he
 
 
 def hello(target, drafter, **settings):
-    return build(WorkerSettings("tcp://127.0.0.1:1", str(target), drafter, **settings)).parameters.compatibility
+    return build(worker_settings("tcp://127.0.0.1:1", str(target), drafter, **settings)).parameters.compatibility
 
 
 @pytest.mark.parametrize("whole", [False, True])

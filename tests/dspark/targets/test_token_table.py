@@ -12,8 +12,9 @@ from dspark.targets.identity import tokenizer_hash
 from dspark.targets.outline import open_outline
 from dspark.targets.source import open_target
 from dspark.targets.token_table import TokenTable
-from dspark_workers.server import WorkerSettings, build
+from dspark_workers.server import build
 from tests.dspark.drafters.translation.vocabularies import TEXT, copy_with_another_token, vocabulary
+from tests.support.settings import worker_settings
 from tests.support.tiny_gguf import write_gguf
 
 
@@ -75,7 +76,9 @@ def test_a_second_start_of_a_worker_builds_only_a_translated_drafters_tokenizer(
         "sibling": packed_pair.target,
         "translated": copy_with_another_token(packed_pair.target, tmp_path / "other"),
     }
-    settings = WorkerSettings("tcp://127.0.0.1:0", str(packed_pair.target), locations[drafter], dtype="packed", slots=1)
+    settings = worker_settings(
+        "tcp://127.0.0.1:0", str(packed_pair.target), locations[drafter], dtype="packed", slots=1
+    )
     build(settings)
     built = []
     initialize = ChatTokenizer.__init__

@@ -20,10 +20,11 @@ from dspark.models.engines.engine import ModelEngineOptions
 from dspark.startup import speculative
 from dspark_spark.drafting.tap_store import BLOCK
 from dspark_spark.engine.cache.prefix_files import PrefixFiles
-from dspark_workers.server import WorkerSettings, find_drafter
+from dspark_workers.server import find_drafter
 from tests.lab.sim.toy_states import StrictStates
 from tests.support.drafts import known_text, tamper
 from tests.support.rig import build_rig, plain_settings
+from tests.support.settings import worker_settings
 
 pytestmark = pytest.mark.usefixtures("retry_at_once")
 
@@ -337,7 +338,7 @@ def test_the_window_is_the_drafter_s_own_unless_one_is_given(sibling_pair, packe
     draft_model_default = 768
 
     def slot_length(pair, draft_reach):
-        settings = WorkerSettings("", str(pair.target), pair.drafter, max_context=max_context, draft_reach=draft_reach)
+        settings = worker_settings("", str(pair.target), pair.drafter, max_context=max_context, draft_reach=draft_reach)
         *_, loading = find_drafter(settings)
         return loading.max_context
 

@@ -25,6 +25,7 @@ from dspark_spark.drafting.draft_link import DraftLink
 from dspark_workers import server
 from tests.conftest import TinyPair
 from tests.support.rig import Parts, Rig, build_rig, plain_settings
+from tests.support.settings import worker_settings
 
 at_once = pytest.mark.usefixtures("retry_at_once")
 
@@ -200,7 +201,7 @@ def secret_file(tmp_path: Path) -> Path:
 @pytest.fixture
 def served(tiny_pair: TinyPair, secret_file: Path) -> Iterator[str]:
     """The address of a worker with a secret that speaks both versions, in a thread of its own."""
-    settings = server.WorkerSettings(
+    settings = worker_settings(
         "tcp://127.0.0.1:0",
         str(tiny_pair.target),
         tiny_pair.drafter,

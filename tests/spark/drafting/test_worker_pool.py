@@ -15,6 +15,7 @@ from dspark.models.engines.packed.weights import address_of
 from dspark_spark.engine.step import EngineStep
 from dspark_workers import server
 from tests.support.rig import build_rig, plain_settings
+from tests.support.settings import worker_settings
 
 pytestmark = pytest.mark.usefixtures("retry_at_once")
 
@@ -36,7 +37,7 @@ def served(request, monkeypatch):
 
     def build(pool):
         sizes = {"slots": SLOTS, "max_context": LENGTH, "kv_cache_tokens": pool, "draft_reach": 0, "stop_below": 0.0}
-        worker = server.build(server.WorkerSettings("ipc://unused", target, where, dtype="packed", threads=1, **sizes))
+        worker = server.build(worker_settings("ipc://unused", target, where, dtype="packed", threads=1, **sizes))
         cache = caches[-1]
         own = replace(parts, compatibility=worker.parameters.compatibility)
         return build_rig(own, worker=worker, settings=plain_settings(SLOTS, LENGTH)), cache

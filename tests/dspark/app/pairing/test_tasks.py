@@ -31,13 +31,14 @@ from dspark.targets.identity import tokenizer_hash
 from dspark.targets.outline import SourceOutline, open_outline
 from dspark.targets.source import open_target
 from dspark_proto.join.messages import DRAFTS, PIECE, Status
-from dspark_workers.server import WorkerSettings, build
+from dspark_workers.server import build
 from tests.dspark.drafters.mtp import qwen4_head
 from tests.dspark.drafters.packed_serving import served_with_worker
 from tests.dspark.hub.local_hub import hub  # noqa: F401 (a fixture)
 from tests.dspark.models.hybrid_files import write_gguf
 from tests.support import rotated_models
 from tests.support.processes import wait_until
+from tests.support.settings import worker_settings
 
 pytestmark = pytest.mark.system
 
@@ -150,12 +151,12 @@ def assert_matches(two, worker):
     """HELLO is the verifier's, and no tensor that the worker reads is a hole."""
     spec, outline, whole = two.pair.drafter.config, two.pair.outline, "--digest-whole-files" in worker
     target, drafter = worker["--target"], worker["--drafter"]
-    settings = WorkerSettings(
-        "tcp://127.0.0.1:1", target, Path(drafter), max_context=64, slots=1, digest_whole_files=whole
+    settings = worker_settings(
+        "tcp://127.0.0.1:1", target, Path(drafter), max_context=64, slots=1, dtype="packed", digest_whole_files=whole
     )
     wanted = spec.compatibility(outline, tokenizer_hash(outline.tokenizer()))
     settings = replace(settings, draft_turns=tuple(json.loads(worker["--draft-turns"])))
-    assert build(replace(settings, dtype="packed")).parameters.compatibility == wanted
+    assert build(settings).parameters.compatibility == wanted
 
     def read(target, drafter):
         if drafter.startswith("mtp:"):

@@ -16,8 +16,8 @@ from dspark.random_models.tiny_pair import write_drafter
 from dspark.startup.settings import LinkOptions, ModelOptions, ParallelismOptions
 from dspark.startup.speculative import DEFAULT_DRAFTER
 from dspark.targets.source import open_target
-from dspark_workers.server import WorkerSettings
 from tests.support.drafts import compatibility
+from tests.support.settings import worker_settings
 
 NAMED = {"draft_identity": "support-bot", "token_map_hash": "ab" * 32}
 
@@ -81,7 +81,7 @@ def test_ranks_compare_weights_and_not_names(tiny_pair, retrained, tmp_path, mon
 
     def facts(drafter):
         place = RankPlacement(ParallelismOptions(), 1, 2, 1, 2, "127.0.0.1", 1)
-        settings = WorkerSettings("tcp://127.0.0.1:0", str(tiny_pair.target), declare(drafter, NAMED))
+        settings = worker_settings("tcp://127.0.0.1:0", str(tiny_pair.target), declare(drafter, NAMED))
         with pytest.raises(Joining) as joining:
             groups.run_worker(place, ModelOptions(max_context=64), LinkOptions(), settings)
         return joining.value.args[0]

@@ -29,7 +29,7 @@ from dspark.targets.identity import tokenizer_hash
 from dspark.targets.outline import open_outline
 from dspark_proto import Lane
 from dspark_vllm.pair import find_pair
-from dspark_workers.server import WorkerSettings, build, find_drafter
+from dspark_workers.server import build, find_drafter
 from tests.dspark.drafters.deepseek_v4.checkpoints import (
     CODED,
     CODED_V41,
@@ -41,6 +41,7 @@ from tests.dspark.drafters.deepseek_v4.checkpoints import (
 )
 from tests.dspark.hub.local_hub import COMMIT, Hub, hub  # noqa: F401
 from tests.lab.fake_cuda import FakeCuda
+from tests.support.settings import worker_settings
 
 pytestmark = pytest.mark.system
 
@@ -68,7 +69,7 @@ def model(tmp_path_factory):
 
 def settings(target, drafter=None, **others):
     drafter = None if drafter is None else Path(drafter)
-    return WorkerSettings("tcp://127.0.0.1:1", str(target), drafter, slots=1, **others)
+    return worker_settings("tcp://127.0.0.1:1", str(target), drafter, slots=1, **others)
 
 
 def hello(target, **others):

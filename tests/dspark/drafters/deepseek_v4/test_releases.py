@@ -6,8 +6,9 @@ import logging
 import pytest
 
 from dspark.drafters.deepseek_v4 import releases
-from dspark_workers.server import WorkerSettings, build
+from dspark_workers.server import build
 from tests.dspark.drafters.deepseek_v4.checkpoints import CODED_V41, write_model
+from tests.support.settings import worker_settings
 
 pytestmark = pytest.mark.system
 
@@ -18,7 +19,7 @@ def test_a_worker_says_which_release_it_has(tmp_path, monkeypatch, caplog):
     def said():
         caplog.clear()
         with caplog.at_level(logging.INFO, "dspark"):
-            build(WorkerSettings("tcp://127.0.0.1:1", str(tmp_path), None, slots=1))
+            build(worker_settings("tcp://127.0.0.1:1", str(tmp_path), None, slots=1))
         return caplog.text
 
     write_model(tmp_path, CODED_V41)

@@ -19,6 +19,7 @@ from dspark.targets.outline import open_outline
 from dspark.targets.source import open_target
 from dspark_workers import server
 from tests.support.rig import Parts
+from tests.support.settings import worker_settings
 
 MISTAKES = ("shift", "order of the concatenation", "norms without 1 + w")
 
@@ -73,4 +74,4 @@ def with_mistake(mistake, target, directory, monkeypatch):
 
 def of_worker(target, drafter=None, **settings):
     drafter = None if drafter is None else Path(drafter)
-    return server.find_drafter(server.WorkerSettings("tcp://127.0.0.1:0", str(target), drafter, **settings))
+    return server.find_drafter(worker_settings("tcp://127.0.0.1:0", str(target), drafter, **settings))

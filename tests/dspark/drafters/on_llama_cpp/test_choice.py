@@ -24,6 +24,7 @@ from tests.dspark.drafters.on_llama_cpp.served import letters, served, started, 
 from tests.dspark.drafters.on_llama_cpp.tiny import rewritten
 from tests.dspark.hub.local_hub import hub  # noqa: F401
 from tests.support.llama_cpp_models import write_qwen
+from tests.support.settings import worker_settings
 
 pytestmark = [pytest.mark.system, pytest.mark.usefixtures("with_llama_cpp")]
 
@@ -62,7 +63,7 @@ def test_the_head_of_qwen_has_one_identity_wherever_it_is_computed(qwen):
     kinds, identities = [], set()
     for options in ({}, {"engine": "llama.cpp"}):
         engine_options = replace(server.ModelEngineOptions(), **options)
-        settings = server.WorkerSettings("tcp://127.0.0.1:0", qwen, None, engine_options=engine_options)
+        settings = worker_settings("tcp://127.0.0.1:0", qwen, None, engine_options=engine_options)
         target, found, spec, _ = server.find_drafter(settings)
         kinds.append(found)
         identities.add(spec.compatibility(target, tokenizer_hash(target.tokenizer())))
@@ -114,7 +115,7 @@ def test_eagle3_needs_a_gguf_and_a_worker_needs_the_library(files, tmp_path, mon
         started(target, {"method": "eagle3", "model": str(tmp_path)})
     monkeypatch.setenv("DSPARK_LLAMA_CPP", "0")
     with pytest.raises(UserError, match=r"the EAGLE-3 drafter .* needs the engine llama\.cpp"):
-        server.build(server.WorkerSettings("tcp://127.0.0.1:0", str(target), drafter))
+        server.build(worker_settings("tcp://127.0.0.1:0", str(target), drafter))
 
 
 @pytest.mark.parametrize("name", ["gemma", pytest.param("dspark", marks=pytest.mark.slow)])

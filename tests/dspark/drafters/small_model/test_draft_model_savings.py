@@ -22,6 +22,7 @@ from dspark_workers import draft_savings, server
 from dspark_workers.chain import ChainSampler, ProposalBuilder
 from tests.benchmarks import packed_probes
 from tests.dspark.drafters.translation.vocabularies import copy_with_another_token
+from tests.support.settings import worker_settings
 
 pytestmark = pytest.mark.skipif(step_library.library() is None, reason="the compiled pass is not built")
 GREEDY = DraftPolicy(0, 1, Lane.GREEDY)
@@ -213,9 +214,7 @@ def test_a_text_that_keeps_leaving_the_shortlist_gets_the_whole_vocabulary():
 
 def test_only_a_draft_model_that_a_small_target_waits_for_gets_five_bits(sibling, packed_pair, tmp_path, monkeypatch):
     def weight_bytes(drafter=sibling, **options):
-        settings = server.WorkerSettings(
-            "tcp://127.0.0.1:0", str(packed_pair.target), drafter, dtype="packed", **options
-        )
+        settings = worker_settings("tcp://127.0.0.1:0", str(packed_pair.target), drafter, dtype="packed", **options)
         return packed_probes.dense_weight_bytes(server.build(settings)._sampler.drafter._contexts._model)
 
     in_eight_bits = weight_bytes()
@@ -229,7 +228,7 @@ def test_only_a_draft_model_that_a_small_target_waits_for_gets_five_bits(sibling
 
 def test_a_shortlist_that_saves_too_little_is_used_only_on_request(sibling, packed_pair, monkeypatch):
     def has_shortlist(**options):
-        settings = server.WorkerSettings("tcp://127.0.0.1:0", str(packed_pair.target), sibling, **options)
+        settings = worker_settings("tcp://127.0.0.1:0", str(packed_pair.target), sibling, **options)
         return server.build(settings)._sampler.drafter._shortlists is not None
 
     for module in (draft_model, draft_savings):

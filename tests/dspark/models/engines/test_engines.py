@@ -24,6 +24,7 @@ from dspark.native import step_library
 from dspark.startup.settings import ModelOptions
 from dspark.startup.siblings import SiblingDraftModel
 from dspark.targets import outline, source
+from tests.support.settings import worker_settings
 
 pytestmark = pytest.mark.skipif(step_library.library() is None, reason="no compiled pass")
 
@@ -93,9 +94,9 @@ def test_a_draft_model_that_no_engine_takes_is_refused_as_a_draft_model(sibling_
 
 
 def test_a_worker_runs_its_draft_model_on_the_named_engine(sibling_pair):
-    from dspark_workers.server import WorkerSettings, find_drafter
+    from dspark_workers.server import find_drafter
 
-    settings = WorkerSettings("", str(sibling_pair.target), sibling_pair.drafter, dtype="fp32", engine="torch")
+    settings = worker_settings("", str(sibling_pair.target), sibling_pair.drafter, dtype="fp32", engine="torch")
     _, _, spec, loading = find_drafter(settings)
     assert spec.engine(loading.options).name == "torch"
 
