@@ -27,11 +27,11 @@ from dspark.process.installation import packages
 from dspark.startup.memory_use import CacheShape
 from dspark.startup.pair import ModelPair
 from dspark.startup.plan import check_context
+from dspark.startup.settings import ModelOptions
+from dspark.startup.settings.verifier import VerifierOptions
 from dspark.startup.speculative import PromptLookupSettings, ResolvedDrafter
 from dspark.startup.stage_caches import CacheSizes
 from dspark.targets.outline import TargetOutline
-from dspark_proto.transports import Security
-from dspark_proto.transports.security import NO_SECURITY
 from dspark_spark.drafting.choice.machines import DraftingMachine, LocalDrafter, MemberSync
 from dspark_spark.drafting.connect import open_links, open_with_local_drafter
 from dspark_spark.drafting.draft_link import DraftLink
@@ -58,42 +58,27 @@ class LocalDrafterError(ModelConfigError):
 class SparkSettings(Struct, frozen=True):
     """The settings from which `build` assembles a verifier.
 
-    Drafts may come from `workers`, the `local_drafter`, or paired machines (those that ran `dspark join`). With none of
-    them, no drafter is used. With several, the verifier measures which one should draft.
+    Drafts may come from the user's workers, the `local_drafter`, or paired machines (those that ran `dspark join`).
+    With none of them, no drafter is used. With several, the verifier measures which one should draft.
     """
 
-    workers: Sequence[str] = ()  # their addresses
-    workers_file: Path | None = None
-    """A file of workers that replaces `workers`, and is watched while the verifier runs."""
+    options: VerifierOptions
+    model: ModelOptions = field(default_factory=ModelOptions)
+    """The model's options as the user has requested them. The planned sizes are in `engine`."""
+    engine: EngineSettings = field(default_factory=EngineSettings)
+    image_encoder: ImageEncoder = field(default_factory=NoImageEncoder)
     local_drafter: LocalDrafter | None = None
     list_paired_machines: Callable[[], Sequence[DraftingMachine]] | None = None
-    draft_deadline_ms: int = 1000
-    security: Security = NO_SECURITY
-    allow_v1: bool = False
-    """Whether a worker that refuses wire version 2 is asked for version 1, which drafts only for greedy requests."""
-    engine: EngineSettings = field(default_factory=EngineSettings)
     group: RankGroup | Pipeline | None = None
     """The ranks or the pipeline stages that share the target, if there are several."""
     stage_layers: Sequence[range] = ()
     """The layers of each pipeline stage, if they have been divided already."""
     cache_sizes: CacheSizes | None = None
     """The bounds within which a pipeline may resize the caches, after it has measured its stages at the load."""
-    tp_sampler: str = "vocabulary"
-    """Which tensor-parallel ranks compute which logits, as `TensorParallelRank` explains."""
-    prompt_lookup: bool = True
-    """Whether prompt lookup may take over rounds from the drafter."""
-    chat_template: str = ""
-    """A template that replaces the model's."""
-    remember_answers: bool = False
-    answers_folder: Path | None = None
-    """A folder that keeps remembered answers across restarts. It implies `remember_answers`."""
-    prefix_cache_dir: Path | None = None
-    prefix_cache_dir_gib: float = 16.0
-    image_encoder: ImageEncoder = field(default_factory=NoImageEncoder)
 
     @property
     def has_remote_workers(self) -> bool:
-        return bool(self.workers or self.workers_file or self.list_paired_machines)
+        return self.options.has_user_workers or self.list_paired_machines is not None
 
 
 class TargetLoading(Struct, frozen=True):
@@ -190,15 +175,16 @@ class _WeightlessParts(NamedTuple):
 
 
 def _open_weightless_parts(pair: ModelPair, settings: SparkSettings, prefix_files_digest: str) -> _WeightlessParts:
+    options = settings.options
     drafter = pair.drafter if settings.has_remote_workers or settings.local_drafter else None
     # Only adaptive depth measures when prompt lookup beats the drafter, so at a fixed depth the drafter always runs.
-    lookup = pair.lookup_settings(drafter is not None and settings.prompt_lookup and settings.engine.adaptive_depth)
-    tokenizer = pair.tokenizer().with_template(settings.chat_template) if settings.chat_template else pair.tokenizer()
+    lookup = pair.lookup_settings(drafter is not None and options.drafting.copy and settings.engine.adaptive_depth)
+    tokenizer = pair.tokenizer().with_template(options.chat_template) if options.chat_template else pair.tokenizer()
     answers = _open_answer_memory(pair, settings, lookup)
     prefix_files = None
-    if settings.prefix_cache_dir is not None:
-        capacity_bytes = int(settings.prefix_cache_dir_gib * 2**30)
-        prefix_files = PrefixFiles(settings.prefix_cache_dir.expanduser(), capacity_bytes, prefix_files_digest)
+    if (prefix_folder := settings.model.prefix_cache_dir) is not None:
+        capacity_bytes = int(settings.model.prefix_cache_dir_gib * 2**30)
+        prefix_files = PrefixFiles(prefix_folder.expanduser(), capacity_bytes, prefix_files_digest)
     draft_source, watch = _connect_drafters(settings, drafter, pair.outline, tokenizer) if drafter else (None, None)
     return _WeightlessParts(tokenizer, drafter, lookup, answers, prefix_files, draft_source, watch)
 
@@ -217,14 +203,17 @@ def build(pair: ModelPair, settings: SparkSettings) -> LoadedVerifier:
     check_context(settings.engine.max_context, model_engine.description.max_context)
     # This comes before the load, which ends by checking the files against this digest.
     weights_digest = model_engine.source.weights_digest()
-    parts = _open_weightless_parts(pair, settings, _digest_for_prefix_files(pair) if settings.prefix_cache_dir else "")
+    prefix_files_digest = _digest_for_prefix_files(pair) if settings.model.prefix_cache_dir else ""
+    parts = _open_weightless_parts(pair, settings, prefix_files_digest)
     tokenizer, drafter, lookup, answers, prefix_files, draft_source, watch = parts
     lookup_depth = lookup.depth if lookup and lookup.searches_request_text else 0
     depth = drafter.depth if drafter else lookup_depth
     slot_tokens = settings.engine.max_context + (drafter.depth if drafter else 0) + 1
     slots = settings.engine.slots
     cache_shape = CacheShape(slots, slot_tokens, settings.engine.kv_cache_tokens or slots * slot_tokens)
-    load_target = TargetLoading(model_engine, slot_tokens, settings.tp_sampler, cache_shape, settings.cache_sizes)
+    load_target = TargetLoading(
+        model_engine, slot_tokens, settings.options.tp_sampler, cache_shape, settings.cache_sizes
+    )
     expected_times = _estimate_wait_times(pair, settings)  # after the load, this would read a GGUF's large header again
     model = load_target(settings.group, layers=settings.stage_layers)
     metrics = ServerMetrics(depth)
@@ -297,8 +286,9 @@ def _open_answer_memory(
     A user who turns the prefix cache off may want requests to share nothing, so workers then remember only if asked to.
     """
     max_requests = pair.speculative.suffix_decoding_max_cached_requests
-    folder = settings.answers_folder
-    is_asked = bool(settings.remember_answers or folder or max_requests)
+    remembering = settings.options.remembering
+    folder = remembering.answers_folder
+    is_asked = bool(remembering.remember_answers or folder or max_requests)
     if not (is_asked or settings.engine.enable_prefix_caching):
         return None
     memory = None
@@ -308,7 +298,7 @@ def _open_answer_memory(
 
 
 def _estimate_wait_times(pair: ModelPair, settings: SparkSettings) -> ExpectedTimes:
-    peer_wait_s = settings.draft_deadline_ms / 1000
+    peer_wait_s = settings.options.decoding.draft_deadline_ms / 1000
     if pair.engine.options.rpc:
         from dspark.models.engines.llama_cpp.rpc.proxy import REPLY_TIMEOUT_S
 
@@ -329,16 +319,19 @@ def _digest_for_prefix_files(pair: ModelPair) -> str:
 def _connect_drafters(
     settings: SparkSettings, drafter: ResolvedDrafter, target_outline: TargetOutline, tokenizer: ChatTokenizer
 ) -> tuple[DraftLink | DraftPool, WorkersWatch | MemberSync | None]:
+    options = settings.options
     maker = MemberMaker(
         target_outline,
         tokenizer,
         drafter,
-        settings.security,
+        options.security,
         settings.engine.slots,
-        settings.draft_deadline_ms,
-        settings.allow_v1,
+        options.decoding.draft_deadline_ms,
+        options.link.allow_v1,
         settings.local_drafter if isinstance(settings.local_drafter, InProcessDrafter) else None,
     )
     if settings.local_drafter or settings.list_paired_machines:
-        return open_with_local_drafter(maker, settings.local_drafter, settings.workers, settings.list_paired_machines)
-    return open_links(maker, settings.workers_file or settings.workers)
+        return open_with_local_drafter(
+            maker, settings.local_drafter, options.worker_addresses, settings.list_paired_machines
+        )
+    return open_links(maker, options.workers_file or options.worker_addresses)

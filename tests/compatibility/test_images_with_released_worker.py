@@ -2,13 +2,13 @@
 
 import json
 import subprocess
-from copy import replace
 from random import Random
 
 import pytest
 
 from dspark.app.serving import model_setup, verifier_setup
-from dspark.startup.settings import DecodingOptions, ModelOptions
+from dspark.startup.settings import DecodingOptions, DraftingOptions, ModelOptions
+from dspark.startup.settings.verifier import VerifierOptions
 from dspark_spark.engine.api import GenerateRequest, SamplingParams
 from tests.compatibility.record_wire import started, unpack_release
 from tests.lab.differential.models import MODELS
@@ -25,9 +25,11 @@ RELEASE = "09af47bd"
 def load_verifier(target, speculative, worker_address):
     options = ModelOptions(target, engine="packed", dtype="packed", threads=1, slots=2, max_context=500)
     model = model_setup.resolve(options, model_setup.describe(options), json.dumps(speculative), workers=0)
-    verifier = verifier_setup.VerifierOptions(decoding=DecodingOptions(adaptive_depth=False))
+    decoding = DecodingOptions(adaptive_depth=False, draft_deadline_ms=60_000)
+    verifier = VerifierOptions(
+        decoding=decoding, drafting=DraftingOptions(copy=False), worker_addresses=[worker_address]
+    )
     settings = verifier_setup.spark_settings(model, verifier)
-    settings = replace(settings, workers=[worker_address], draft_deadline_ms=60_000, prompt_lookup=False)
     return verifier_setup.load_spark(model.pair, settings).engine
 
 

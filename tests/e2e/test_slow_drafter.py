@@ -7,6 +7,7 @@ import pytest
 
 from dspark.app.serving import model_setup, verifier_setup, worker_setup
 from dspark.startup.settings import DecodingOptions, ModelOptions
+from dspark.startup.settings.verifier import VerifierOptions
 from dspark_spark.requests.defaults import SamplingDefaults
 from tests.dspark.drafters.on_llama_cpp.served import Served
 from tests.support.processes import wait_until
@@ -26,9 +27,7 @@ def test_the_server_answers_alone_and_takes_drafts_once_the_drafter_is_ready(
     options = ModelOptions(str(packed_pair.target), dtype="packed", threads=1, slots=1, max_context=128)
     speculative = json.dumps({"model": str(packed_pair.drafter)})
     model = model_setup.resolve(options, model_setup.describe(options), speculative, workers=1)
-    fixed_depth = verifier_setup.VerifierOptions(
-        decoding=DecodingOptions(draft_deadline_ms=600_000, adaptive_depth=False)
-    )
+    fixed_depth = VerifierOptions(decoding=DecodingOptions(draft_deadline_ms=600_000, adaptive_depth=False))
     (tmp_path / "sitecustomize.py").write_text(WAIT_FOR_GATE)
     monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
     monkeypatch.setattr(verifier_setup, "START_TIMEOUT_S", 0)

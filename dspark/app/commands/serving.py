@@ -35,7 +35,7 @@ from dspark.app.serving import (
     unused_gpu,
     worker_setup,
 )
-from dspark.app.serving.verifier_setup import VerifierOptions, VerifierRunner
+from dspark.app.serving.verifier_setup import VerifierRunner
 from dspark.models.config import EmbeddingModelError
 from dspark.models.files import kept_files
 from dspark.process.children.link import end_with_parent
@@ -54,6 +54,7 @@ from dspark.startup.settings import (
     WorkerHttp,
     common,
 )
+from dspark.startup.settings.verifier import VerifierOptions
 from dspark.startup.worker_origin import WorkerOrigin
 from dspark_proto.transports.endpoint import completed
 

@@ -21,10 +21,11 @@ from dspark.app.serving import model_setup
 from dspark.app.serving.endpoints import BoundEndpoint
 from dspark.app.serving.model_setup import ResolvedModel
 from dspark.app.serving.placement import RankPlacement
-from dspark.app.serving.verifier_setup import VerifierOptions, VerifierRunner
+from dspark.app.serving.verifier_setup import VerifierRunner
 from dspark.errors import UserError
 from dspark.images.interface import NoImageEncoder
 from dspark.startup.settings import ComputeMode, JoiningOptions, ModelOptions
+from dspark.startup.settings.verifier import VerifierOptions
 from dspark_proto.join.messages import COMPUTE
 
 if TYPE_CHECKING:

@@ -30,7 +30,7 @@ from dspark.app.serving import (
 from dspark.app.serving.local_worker import QUICKEST_SCHEME
 from dspark.app.serving.model_setup import ResolvedModel
 from dspark.app.serving.placement import RankPlacement
-from dspark.app.serving.verifier_setup import VerifierOptions, VerifierRunner
+from dspark.app.serving.verifier_setup import VerifierRunner
 from dspark.models.config import EmbeddingModelError
 from dspark.models.files import kept_files
 from dspark.process.health import progress
@@ -43,6 +43,7 @@ from dspark.startup.settings import (
     ModelOptions,
 )
 from dspark.startup.settings.common import DEFAULT_SPECULATIVE
+from dspark.startup.settings.verifier import VerifierOptions
 from dspark.startup.worker_origin import WorkerOrigin
 from dspark_proto.transports.endpoint import PLAIN_IPC, completed
 

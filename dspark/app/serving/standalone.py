@@ -14,11 +14,11 @@ from dspark.app.console import say
 from dspark.app.serving import model_setup, process_setup, verifier_setup, worker_setup
 from dspark.app.serving.local_worker import LocalWorker
 from dspark.app.serving.model_setup import ResolvedModel
-from dspark.app.serving.verifier_setup import VerifierOptions
 from dspark.models.engines.engine import PACKED
 from dspark.startup.capacity import VERIFIER_SLOTS
 from dspark.startup.request import AUTO, given_or
 from dspark.startup.settings import DecodingOptions, DraftingOptions, ModelOptions
+from dspark.startup.settings.verifier import VerifierOptions
 from dspark.startup.worker_origin import WorkerOrigin
 
 if TYPE_CHECKING:

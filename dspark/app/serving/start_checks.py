@@ -6,11 +6,11 @@ start that would fail. The checks are the functions that the real start calls, s
 
 from typing import TYPE_CHECKING
 
-from dspark.app.serving import endpoints, process_setup, verifier_setup, worker_setup
+from dspark.app.serving import endpoints, process_setup, worker_setup
 from dspark.app.serving.placement import RankPlacement
-from dspark.app.serving.verifier_setup import VerifierOptions
 from dspark.process.hardware.device_health import check_device
 from dspark.startup.settings import HttpOptions, ModelOptions
+from dspark.startup.settings.verifier import VerifierOptions
 
 if TYPE_CHECKING:
     from dspark.startup.pair import ModelPair
@@ -38,7 +38,7 @@ def check(
         rendezvous.listen(place.meeting_address, place.port).close()
     sampling_options = endpoints.merge_sampling_options(http)
     endpoints.read_sampling_defaults(pair.target.located.on_disk, http.generation_config, sampling_options)
-    tokenizer = build.check(pair, verifier_setup.spark_settings_before_plan(model, options))
+    tokenizer = build.check(pair, build.SparkSettings(options, model))
     detect_chat_format(tokenizer, http.reasoning_parser, http.default_chat_template_kwargs, http.reasoning_budget)
 
 

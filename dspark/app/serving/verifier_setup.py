@@ -11,10 +11,7 @@ import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from copy import replace
-from pathlib import Path
 from typing import TYPE_CHECKING
-
-from msgspec import Struct, field
 
 from dspark import system
 from dspark.app.console import say
@@ -36,15 +33,9 @@ from dspark.process.hardware.device_health import check_device
 from dspark.process.installation.packages import NEEDS_TORCH
 from dspark.process.memory import garbage
 from dspark.startup.settings import (
-    AnswerMemoryOptions,
     DecodingOptions,
-    DraftingOptions,
-    LinkOptions,
-    ModelOptions,
-    RankSamplingMode,
 )
-from dspark_proto.transports import Security
-from dspark_proto.transports.security import NO_SECURITY
+from dspark.startup.settings.verifier import VerifierOptions
 
 if TYPE_CHECKING:
     from dspark.parallel.group import RankGroup
@@ -61,29 +52,6 @@ WEIGHTS_CHECK_INTERVAL_S = 1.0
 """The time between two checks of the weight files. Each file costs a system call, which is too much for every step."""
 _EXPECTED_READ_BYTES_PER_S = 100e6
 """The speed of a slow disk. It sets the watchdog's timeout while a weight file is read for a check."""
-
-
-class VerifierOptions(Struct, frozen=True, kw_only=True):
-    """A verifier's options other than those of its model and its HTTP endpoint."""
-
-    decoding: DecodingOptions
-    drafting: DraftingOptions = field(default_factory=DraftingOptions)
-    remembering: AnswerMemoryOptions = field(default_factory=AnswerMemoryOptions)
-    """The options for drafting from earlier answers."""
-    link: LinkOptions = field(default_factory=LinkOptions)
-    security: Security = NO_SECURITY
-    """The keys that were read from the files of `link`."""
-    worker_addresses: Sequence[str] = ()
-    workers_file: Path | None = None
-    tp_sampler: RankSamplingMode = RankSamplingMode.VOCABULARY
-    chat_template: str = ""
-    single_answer: bool = False
-    """Whether the server exists for one question of `dspark run`, so that only the time until its answer counts."""
-
-    @property
-    def has_user_workers(self) -> bool:
-        """Whether the user has started workers for this verifier."""
-        return bool(self.worker_addresses or self.workers_file)
 
 
 class VerifierRunner:
@@ -250,28 +218,9 @@ class _WeightsWatch:
 
 def spark_settings(model: ResolvedModel, options: VerifierOptions) -> SparkSettings:
     """Return the settings of a verifier that has no local drafter, paired machines or further ranks yet."""
-    settings = spark_settings_before_plan(model.requested, options)
-    return replace(settings, engine=engine_settings(model, options.decoding), image_encoder=model.image_encoder)
-
-
-def spark_settings_before_plan(requested: ModelOptions, options: VerifierOptions) -> SparkSettings:
-    """Return the settings that do not depend on the memory plan, with the defaults for all others."""
     from dspark_spark.build import SparkSettings
 
-    return SparkSettings(
-        workers=options.worker_addresses,
-        workers_file=options.workers_file,
-        draft_deadline_ms=options.decoding.draft_deadline_ms,
-        security=options.security,
-        allow_v1=options.link.allow_v1,
-        tp_sampler=options.tp_sampler,
-        prompt_lookup=options.drafting.copy,
-        chat_template=options.chat_template,
-        remember_answers=options.remembering.remember_answers,
-        answers_folder=options.remembering.answers_folder,
-        prefix_cache_dir=requested.prefix_cache_dir,
-        prefix_cache_dir_gib=requested.prefix_cache_dir_gib,
-    )
+    return SparkSettings(options, model.requested, engine_settings(model, options.decoding), model.image_encoder)
 
 
 def engine_settings(model: ResolvedModel, decoding: DecodingOptions) -> EngineSettings:

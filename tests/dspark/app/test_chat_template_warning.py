@@ -5,8 +5,8 @@ import shutil
 import pytest
 
 from dspark.app.serving import endpoints, standalone
-from dspark.app.serving.verifier_setup import VerifierOptions
 from dspark.startup.settings import DecodingOptions, HttpOptions, ModelOptions
+from dspark.startup.settings.verifier import VerifierOptions
 from dspark_spark.requests.defaults import SamplingDefaults
 
 

@@ -104,9 +104,10 @@ def test_options_of_the_engine_reach_its_settings(
     assert CliRunner().invoke(cli.app, [*role, "--adaptive-depth", *typed]).exit_code == 7
     ((pair, settings),) = seen
     engine = settings.engine
-    assert (pair.engine.source.path, settings.draft_deadline_ms, pair.drafter.depth) == (packed_pair.target, 77, 3)
+    assert (pair.engine.source.path, pair.drafter.depth) == (packed_pair.target, 3)
+    assert settings.options.decoding.draft_deadline_ms == 77
     assert pair.engine.options == ModelEngineOptions("packed", "cpu", "packed16", "int4", "int8", 1, role="verifier")
-    assert settings.allow_v1 == ("--allow-v1" in role)
+    assert settings.options.link.allow_v1 == ("--allow-v1" in role)
     assert (engine.slots, engine.max_context) == (3, 96)
     assert (engine.audit_rate, engine.adaptive_depth, engine.request_groups) == (0.5, True, 2)
 

@@ -6,7 +6,6 @@ The settings are built by keyword, so mypy finds a renamed field. These tests fi
 import inspect
 import subprocess
 import sys
-from copy import replace
 from dataclasses import fields
 from pathlib import Path
 from types import SimpleNamespace
@@ -17,7 +16,6 @@ import typer
 from dspark.app import cli
 from dspark.app.options import binding
 from dspark.app.serving import endpoints, process_setup, standalone, verifier_setup, worker_setup
-from dspark.app.serving.verifier_setup import VerifierOptions
 from dspark.errors import UserError
 from dspark.startup.request import AUTO
 from dspark.startup.settings import (
@@ -31,6 +29,7 @@ from dspark.startup.settings import (
     WorkAhead,
     WorkerHttp,
 )
+from dspark.startup.settings.verifier import VerifierOptions
 from dspark_spark.engine.settings import EngineSettings
 from dspark_spark.requests.defaults import SamplingDefaults
 
@@ -69,8 +68,7 @@ def test_options_reach_the_verifier():
     settings = verifier_setup.spark_settings(standalone.resolve_model(MODEL, pair_with_chunk(77)), options)
     assert settings.engine.max_num_batched_tokens == 77
     assert_arrived(settings.engine, MODEL, DECODING)
-    assert_arrived(replace(settings, engine=MODEL.engine), MODEL, DECODING, LINK, options, options.remembering)
-    assert (settings.prompt_lookup, settings.workers) == (DRAFTING.copy, options.worker_addresses)
+    assert (settings.options, settings.model) == (options, MODEL)
 
 
 def test_options_reach_the_worker(monkeypatch):

@@ -4,8 +4,9 @@ from contextlib import closing, contextmanager
 from copy import replace
 
 from dspark.app.serving import worker_setup
-from dspark.app.serving.verifier_setup import VerifierOptions, VerifierRunner
+from dspark.app.serving.verifier_setup import VerifierRunner
 from dspark.startup.settings import DecodingOptions, DraftingOptions, LinkOptions, WorkerHttp
+from dspark.startup.settings.verifier import VerifierOptions
 from dspark_spark.requests.defaults import SamplingDefaults
 from dspark_workers import server
 from tests.dspark.drafters.on_llama_cpp.served import Served, machine_of, started

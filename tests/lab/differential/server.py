@@ -29,6 +29,7 @@ from dspark.startup.settings import (
     RequestGroups,
     WorkerHttp,
 )
+from dspark.startup.settings.verifier import VerifierOptions
 from dspark.targets.source import open_target
 from dspark_spark.engine.api import GenerateRequest
 from dspark_spark.engine.image_embeddings import EMBEDDING_BUDGET_BYTES
@@ -214,7 +215,7 @@ def _load_spark(configuration, stack):
         model = model_setup.resolve(options, target, json.dumps(configuration.speculative), workers=1)
     if configuration.ranks > 1:
         _spread_over_ranks(model.pair.engine, configuration.ranks, stack)
-    verifier = verifier_setup.VerifierOptions(
+    verifier = VerifierOptions(
         decoding=DecodingOptions(
             adaptive_depth=configuration.adaptive_depth, request_groups=RequestGroups(configuration.request_groups)
         ),

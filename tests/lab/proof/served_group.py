@@ -13,9 +13,9 @@ from unittest import mock
 import numpy as np
 
 from dspark.app.serving import groups, placement, standalone, verifier_setup
-from dspark.app.serving.verifier_setup import VerifierOptions
 from dspark.sampling.verify import RoundVerdict
 from dspark.startup.settings import LinkOptions, ModelOptions, ParallelismOptions
+from dspark.startup.settings.verifier import VerifierOptions
 from dspark.startup.speculative import RejectionMethod
 from dspark.startup.worker_origin import WorkerOrigin
 from dspark_spark.build import LoadedVerifier

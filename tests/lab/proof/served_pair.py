@@ -29,9 +29,9 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from unittest import mock
 
 from dspark.app.serving import local_worker, standalone
-from dspark.app.serving.verifier_setup import VerifierOptions
 from dspark.bench.metrics_reading import MetricsReading
 from dspark.startup.settings import AnswerMemoryOptions, DecodingOptions, ModelOptions
+from dspark.startup.settings.verifier import VerifierOptions
 from tests.lab.proof.observer import Observer
 from tests.lab.proof.target_distribution import checked_dtype
 from tests.support.endpoint_view import EndpointView

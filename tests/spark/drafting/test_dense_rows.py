@@ -5,6 +5,7 @@ from typing import Any
 
 import pytest
 
+from dspark.startup.settings.verifier import VerifierOptions
 from dspark.startup.speculative import SpeculativeConfig, parse, resolve
 from dspark.targets.source import open_target
 from dspark_proto import ProposalReady
@@ -66,7 +67,7 @@ def test_a_rank_offers_dense_staging_when_it_was_told_to(tiny_pair: TinyPair, de
     speculative = SpeculativeConfig.model_validate_json(tiny_pair.speculative(**fields))
     drafter = resolve(speculative, str(tiny_pair.target), source.config)
     assert drafter is not None
-    settings = SparkSettings(workers=["tcp://127.0.0.1:9"])
+    settings = SparkSettings(VerifierOptions(worker_addresses=["tcp://127.0.0.1:9"]))
     link, _ = _connect_drafters(settings, drafter, source, source.tokenizer())
     assert isinstance(link, DraftLink)
     try:

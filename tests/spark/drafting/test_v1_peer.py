@@ -14,7 +14,8 @@ import pytest
 
 from dspark.app.serving import standalone
 from dspark.errors import UserError
-from dspark.startup.settings import ModelOptions
+from dspark.startup.settings import DecodingOptions, LinkOptions, ModelOptions
+from dspark.startup.settings.verifier import VerifierOptions
 from dspark_proto import Authentication, Lane, MessageType, WireVersion, decode_frame
 from dspark_proto.hello import Hello
 from dspark_proto.messages import Open, Row, Step
@@ -233,7 +234,8 @@ def served(tiny_pair: TinyPair, secret_file: Path) -> Iterator[str]:
 def build_for(pair: TinyPair, endpoint: str, **changes: Any) -> LoadedVerifier:
     opened = standalone.open_pair(ModelOptions(str(pair.target), dtype="fp32", threads=1), pair.speculative(4))
     engine = plain_settings(slots=2, max_context=128)
-    return build(opened, SparkSettings(workers=[endpoint], draft_deadline_ms=5000, engine=engine, **changes))
+    options = VerifierOptions(decoding=DecodingOptions(draft_deadline_ms=5000), worker_addresses=[endpoint], **changes)
+    return build(opened, SparkSettings(options, engine=engine))
 
 
 def pump(link: DraftLink) -> None:
@@ -246,7 +248,7 @@ def pump(link: DraftLink) -> None:
 
 
 def test_settings_reach_the_handshake(tiny_pair: TinyPair, served: str, secret_file: Path) -> None:
-    spark = build_for(tiny_pair, served, security=Security(psk_file=secret_file), allow_v1=True)
+    spark = build_for(tiny_pair, served, security=Security(psk_file=secret_file), link=LinkOptions(allow_v1=True))
     link = spark.engine.link
     assert link is not None
     pump(link)

@@ -12,6 +12,7 @@ from dspark.app.launcher import membership
 from dspark.app.serving import standalone
 from dspark.errors import UserError
 from dspark.startup.settings import ModelOptions
+from dspark.startup.settings.verifier import VerifierOptions
 from dspark_spark.build import LoadedVerifier, SparkSettings, build
 from dspark_spark.drafting import workers_file
 from dspark_spark.drafting.draft_link import DraftLink
@@ -160,7 +161,8 @@ def build_with(pair: TinyPair, path: Path | None, worker: Sequence[str] = ()) ->
     return build(
         opened,
         SparkSettings(
-            [worker] if isinstance(worker, str) else worker or (), path, engine=plain_settings(slots=2, max_context=128)
+            VerifierOptions(worker_addresses=[worker] if isinstance(worker, str) else worker or (), workers_file=path),
+            engine=plain_settings(slots=2, max_context=128),
         ),
     )
 

@@ -10,9 +10,10 @@ from unittest.mock import patch
 import numpy as np
 
 from dspark.app.serving import model_setup, worker_setup
-from dspark.app.serving.verifier_setup import VerifierOptions, VerifierRunner
+from dspark.app.serving.verifier_setup import VerifierRunner
 from dspark.models.segments import Segment
 from dspark.startup.settings import DecodingOptions, DraftingOptions, LinkOptions, ModelOptions, WorkerHttp
+from dspark.startup.settings.verifier import VerifierOptions
 from dspark_spark.engine.api import GenerateRequest, SamplingParams
 from dspark_spark.engine.sequence import Sequence
 from dspark_spark.requests.defaults import SamplingDefaults

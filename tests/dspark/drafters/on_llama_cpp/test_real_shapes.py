@@ -10,7 +10,7 @@ import pytest
 from dspark.app.launcher import inspection
 from dspark.app.launcher.cluster import WORKER
 from dspark.app.serving import process_setup
-from dspark.app.serving.verifier_setup import VerifierOptions, VerifierRunner
+from dspark.app.serving.verifier_setup import VerifierRunner
 from dspark.drafters.mtp.network import bf16_to_float32
 from dspark.errors import UserError
 from dspark.models.config import ModelConfigError
@@ -19,6 +19,7 @@ from dspark.models.files.gguf_container import GgufContainer
 from dspark.models.segments import FINAL_NORM, Segment
 from dspark.startup import drafter_choice
 from dspark.startup.settings import DecodingOptions
+from dspark.startup.settings.verifier import VerifierOptions
 from dspark.startup.siblings import SiblingDraftModel
 from dspark.startup.speculative import parse
 from dspark.startup.worker_origin import WorkerOrigin

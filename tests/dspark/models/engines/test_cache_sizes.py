@@ -13,7 +13,6 @@ import psutil
 import pytest
 
 from dspark.app.serving import model_setup, process_setup, standalone, verifier_setup
-from dspark.app.serving.verifier_setup import VerifierOptions
 from dspark.models.engines import register
 from dspark.models.engines.engine import ModelEngineOptions
 from dspark.models.engines.llama_cpp import library
@@ -24,6 +23,7 @@ from dspark.random_models import published_sizes, random_gguf
 from dspark.startup.memory_use import GIB, MemoryAmount
 from dspark.startup.plan import make_plan
 from dspark.startup.settings import DecodingOptions, ModelOptions
+from dspark.startup.settings.verifier import VerifierOptions
 from dspark.targets.source import open_target
 from dspark_spark.engine.api import GenerateRequest, SamplingParams
 

@@ -20,6 +20,7 @@ from dspark.random_models.gguf_writer import declare_tensor, new_gguf, stored_by
 from dspark.startup import admission, memory
 from dspark.startup.memory_use import GIB, CacheShape, MemoryAmount, host_usage
 from dspark.startup.settings import DecodingOptions, ModelOptions
+from dspark.startup.settings.verifier import VerifierOptions
 from dspark.targets.source import open_target
 from tests.dspark.drafters.on_llama_cpp import tiny
 from tests.dspark.drafters.on_llama_cpp.served import Served, letters
@@ -89,7 +90,7 @@ def test_the_plan_covers_the_buffers_of_a_large_micro_batch(hollow_moe, monkeypa
 
 def test_a_prompt_reaches_the_library_in_chunks_of_the_given_size(tmp_path, monkeypatch):
     model = resolved(tiny.glm(tmp_path)[0], max_num_batched_tokens=1000, slots=2)
-    settings = verifier_setup.spark_settings(model, verifier_setup.VerifierOptions(decoding=DecodingOptions()))
+    settings = verifier_setup.spark_settings(model, VerifierOptions(decoding=DecodingOptions()))
     server = Served(verifier_setup.load_spark(model.pair, settings), model.pair)
     passes = []
     run = library.LlamaContext.run
@@ -197,7 +198,7 @@ def test_granite_answers_with_offloaded_experts(moe_cache_mib, monkeypatch):
     lines = []
     monkeypatch.setattr(messages, "watchers", [lines.append])
     model = resolved(GRANITE, max_context=2048, slots=2, moe_cache_mib=moe_cache_mib)
-    settings = verifier_setup.spark_settings(model, verifier_setup.VerifierOptions(decoding=DecodingOptions()))
+    settings = verifier_setup.spark_settings(model, VerifierOptions(decoding=DecodingOptions()))
     spark = verifier_setup.load_spark(model.pair, settings)
     (answer,) = Served(spark, model.pair).answers(spark.tokenizer.encode("The capital of France is"), tokens=3)
     text = spark.tokenizer.decode(answer.tokens)

@@ -8,7 +8,6 @@ import pytest
 import torch
 
 from dspark.app.serving import standalone
-from dspark.app.serving.verifier_setup import VerifierOptions
 from dspark.models.config import ModelConfigError
 from dspark.models.engines.packed import quantize
 from dspark.models.engines.packed.quantize import convert_rows
@@ -19,6 +18,7 @@ from dspark.models.segments import Segment
 from dspark.native import step_library
 from dspark.random_models.tiny_pair import write_target
 from dspark.startup.settings import DecodingOptions, ModelOptions
+from dspark.startup.settings.verifier import VerifierOptions
 from dspark.targets.loading import PACKED, PACKED16, load_for_serving
 from dspark.targets.source import GgufSource, open_target
 from dspark_spark.http import fingerprint
