@@ -62,7 +62,7 @@ def build_app(
     """Build the application, and raise this process's limit on open files for it."""
     cards = ModelCards(pool, fixed_contexts)
     pool.on_loaded = cards.remember  # a load continues when its clients have left
-    gateway = _GatewayRoutes(catalog, pool, settings, cards, descriptors.ForwardingLimit(settings.max_requests))
+    gateway = _GatewayRoutes(catalog, pool, settings, cards, descriptors.ForwardingLimit(settings.http.max_requests))
     documented_routes = [
         *(Route(path, gateway.forward_post, methods=["POST"], name=path) for path in _POST_PATHS),
         *(Route(path, gateway.forward_get, name=path) for path in DESCRIBING_PATHS),

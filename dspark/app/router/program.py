@@ -69,10 +69,9 @@ def _read_settings(args: argparse.Namespace, listeners: list[socket.socket]) -> 
     keys = os.environ.get(control.KEYS_VARIABLE, "").split()
     if not (keys or args.api_key_file) and (variable_key := read_key_variable()):
         keys = [variable_key]
-    return EndpointSettings(
+    http = HttpOptions(
         api_key=keys,
         api_key_file=args.api_key_file,
-        is_loopback=all(ipaddress.ip_address(listener.getsockname()[0]).is_loopback for listener in listeners),
         allowed_host=args.allowed_host,
         allowed_origins=args.allowed_origins,
         max_requests=args.max_requests,
@@ -80,6 +79,8 @@ def _read_settings(args: argparse.Namespace, listeners: list[socket.socket]) -> 
         requests_per_minute=args.requests_per_minute,
         public_metrics=args.public_metrics,
     )
+    is_loopback = all(ipaddress.ip_address(listener.getsockname()[0]).is_loopback for listener in listeners)
+    return EndpointSettings(http, is_loopback=is_loopback)
 
 
 def _open_ports(args: argparse.Namespace, fleet: ReplicaFleet) -> tuple[list[socket.socket], list[socket.socket]]:

@@ -54,10 +54,10 @@ def advise(
 
 def is_reasoning_default(settings: EndpointSettings, tokenizer: ServingTokenizer) -> bool:
     """Return whether a server leaves reasoning on for a request that does not switch it."""
-    variables = default_variables(settings.default_chat_template_kwargs)
+    variables = default_variables(settings.http.default_chat_template_kwargs)
     render = partial(render_or_empty, tokenizer, {"role": "user", "content": "hello"})
     switches = replace(
-        probe_switches(render, tokenizer.template_source), defaults=variables, budget=settings.reasoning_budget
+        probe_switches(render, tokenizer.template_source), defaults=variables, budget=settings.http.reasoning_budget
     )
     if (is_enabled := switches.is_enabled(None, {})) is not None:
         return is_enabled

@@ -297,26 +297,14 @@ def endpoint_settings(
         return digest
 
     return EndpointSettings(
+        http=http,
         version=__version__,
         system_fingerprint=get_fingerprint,
         defaults=defaults,
         model_aliases=tuple(http.served_model_name or ())[1:],
-        api_key=http.api_key,
-        api_key_file=http.api_key_file,
         is_loopback=is_local(f"tcp://[{http.host}]" if ":" in http.host else f"tcp://{http.host}"),
         router_secret=os.environ.get(router_protocol.SECRET_VARIABLE),
         cluster_target=os.environ.get(router_protocol.TARGET_VARIABLE),
-        allowed_host=http.allowed_host,
-        allowed_origins=http.allowed_origins,
-        max_requests=http.max_requests,
-        max_requests_per_key=http.max_requests_per_key,
-        requests_per_minute=http.requests_per_minute,
-        public_metrics=http.public_metrics,
-        vllm_metrics=http.vllm_metrics,
-        min_priority=http.min_priority,
-        reasoning_parser=http.reasoning_parser,
-        reasoning_budget=http.reasoning_budget,
-        default_chat_template_kwargs=http.default_chat_template_kwargs,
     )
 
 
@@ -331,7 +319,7 @@ def with_model_names(settings: EndpointSettings, endpoint: BoundEndpoint, served
 
 def _digest_request_defaults(settings: EndpointSettings, tokenizer: ChatTokenizer) -> dict[str, object]:
     """Return the facts by which the replicas of an endpoint are compared. /ready needs no key, so they are digests."""
-    template = [tokenizer.template_source, json.loads(settings.default_chat_template_kwargs)]
+    template = [tokenizer.template_source, json.loads(settings.http.default_chat_template_kwargs)]
     if tokenizer.default_system_prompt:
         template.append(tokenizer.default_system_prompt)
     values = {
@@ -341,7 +329,7 @@ def _digest_request_defaults(settings: EndpointSettings, tokenizer: ChatTokenize
                 name: default_value if isinstance(default_value, tuple) else float(default_value)
                 for name, default_value in settings.defaults.changed().items()
             },
-            settings.reasoning_budget,
+            settings.http.reasoning_budget,
         ],
     }
     texts = {name: json.dumps(value, sort_keys=True) for name, value in values.items()}

@@ -64,7 +64,7 @@ def is_validate_only(request: Request) -> bool:
 
 def check_priority(settings: EndpointSettings, priority: int | None) -> None:
     """Raise ApiError 400 for a request that is more urgent than the server allows."""
-    min_priority = settings.min_priority
+    min_priority = settings.http.min_priority
     if min_priority is not None and (priority or 0) < min_priority:
         raise bad_request(f"priority: this server allows {min_priority} or more", "priority")
 

@@ -59,8 +59,8 @@ def build_app(
 
     Its `state` has `warnings` for the operator, and `takes_images` for the web chat page.
     """
-    defaults = settings.default_chat_template_kwargs, settings.reasoning_budget
-    chat_format = detect_chat_format(tokenizer, settings.reasoning_parser, *defaults)
+    defaults = settings.http.default_chat_template_kwargs, settings.http.reasoning_budget
+    chat_format = detect_chat_format(tokenizer, settings.http.reasoning_parser, *defaults)
     adapter = chat_format.adapter
     reasoning_parser = chat_format.reasoning_parser
     depth = cast(int, engine.describe().get("num_speculative_tokens", 0))
@@ -150,16 +150,16 @@ def _status_routes(service: StatusRoutes) -> list[Route]:
 
 def _middleware(settings: EndpointSettings, weights_digest: object) -> list[Middleware]:
     stack = [Middleware(RequestEnvelope)]
-    origins = origin_pattern(settings.allowed_origins or ())
-    if settings.allowed_host:
-        stack.append(Middleware(HostGuard, patterns=settings.allowed_host))
+    origins = origin_pattern(settings.http.allowed_origins or ())
+    if settings.http.allowed_host:
+        stack.append(Middleware(HostGuard, patterns=settings.http.allowed_host))
     elif settings.is_loopback and not settings.asks_for_key:
         stack.append(Middleware(RebindingGuard, origins=origins))
     if origins:
         stack = [Middleware(OriginHeaders, origins=origins), *stack, Middleware(CorsPreflights, origins=origins)]
     if settings.asks_for_key:
-        key_file = KeyFile(settings.api_key_file) if settings.api_key_file else None
-        keys = key_digests(settings.api_key or ())
+        key_file = KeyFile(settings.http.api_key_file) if settings.http.api_key_file else None
+        keys = key_digests(settings.http.api_key or ())
         stack.append(Middleware(ApiKeyGuard, file=key_file, keys=keys, open_paths=paths_without_key(settings)))
     if settings.router_secret:
         stack.append(Middleware(JournalIntake, secret=settings.router_secret, weights_digest=weights_digest))

@@ -329,7 +329,11 @@ class CompletionRoutes(Struct, frozen=True):
         settings = self.settings
         # Markers that were derived from the chat template count too. A model without derived markers keeps the
         # digest that it had in earlier releases.
-        reply_options = (settings.reasoning_parser, settings.reasoning_budget, *job.output_spec.derived_markers)
+        reply_options = (
+            settings.http.reasoning_parser,
+            settings.http.reasoning_budget,
+            *job.output_spec.derived_markers,
+        )
         return digest_job(self.engine.describe(), requests, reply_options)
 
 

@@ -61,7 +61,7 @@ class RequestLimits:
     def __init__(self, app: ASGIApp, settings: EndpointSettings) -> None:
         self._app = app
         self._settings = settings
-        self._rate = RateLimit(settings.requests_per_minute) if settings.requests_per_minute else None
+        self._rate = RateLimit(settings.http.requests_per_minute) if settings.http.requests_per_minute else None
         self._running_by_caller: Counter[object] = Counter()
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
@@ -89,15 +89,16 @@ class RequestLimits:
             del self._running_by_caller[caller]
 
     def _is_at_limit(self, caller: object) -> bool:
-        limit = self._settings.max_requests_per_key
+        limit = self._settings.http.max_requests_per_key
         return bool(caller and limit and self._running_by_caller[caller] >= limit)
 
     def _admit_or_refuse(self, caller: object) -> ApiError | None:
-        limits = self._settings
+        limits = self._settings.http
+        retry_after_s = self._settings.retry_after_s
         if self._is_at_limit(caller):
-            return _rate_limit_error(f"{limits.max_requests_per_key} requests at once", limits.retry_after_s)
+            return _rate_limit_error(f"{limits.max_requests_per_key} requests at once", retry_after_s)
         if self._running_by_caller.total() >= limits.max_requests:
-            return unavailable("the server is busy; try again later", "server_busy", limits.retry_after_s)
+            return unavailable("the server is busy; try again later", "server_busy", retry_after_s)
         if caller and self._rate is not None and (wait_s := self._rate.take(caller)):
             return _rate_limit_error(f"{limits.requests_per_minute} requests a minute", math.ceil(wait_s))
         return None

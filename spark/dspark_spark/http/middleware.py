@@ -93,7 +93,7 @@ def _request_id(client_id: str | None) -> str:
 
 
 def paths_without_key(settings: EndpointSettings) -> frozenset[str]:
-    return OPEN_PATHS | {"/metrics"} if settings.public_metrics else OPEN_PATHS
+    return OPEN_PATHS | {"/metrics"} if settings.http.public_metrics else OPEN_PATHS
 
 
 class ApiKeyGuard:

@@ -173,7 +173,7 @@ class StatusRoutes(ABC):
     async def render_metrics(self, request: Request) -> Response:
         """Counters and histograms in Prometheus's text format."""
         text = self.metrics.render()
-        if self.settings.vllm_metrics:
+        if self.settings.http.vllm_metrics:
             text += vllm_names.render(self.metrics, self.engine.model_name)
         return Response(text, headers={"content-type": CONTENT_TYPE})
 

@@ -6,13 +6,13 @@ balancer, and a *replica* is a server behind it. A *gateway* forwards requests t
 
 import hashlib
 import json
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
-from pathlib import Path
 
 from msgspec import Struct
 
 from dspark.models.text.readout import CHAT_READOUT, Readout
+from dspark.startup.settings import HttpOptions
 from dspark_spark.requests.defaults import SamplingDefaults
 
 
@@ -29,8 +29,10 @@ class ChatAdvice(Struct, frozen=True):
 
 @dataclass(frozen=True, slots=True)
 class EndpointSettings:
-    """The limits and identity of one HTTP server. The fields from `allowed_host` on are command-line options."""
+    """The limits and identity of one HTTP server."""
 
+    http: HttpOptions = field(default_factory=HttpOptions)
+    """The access rules, limits and request defaults that the user has chosen."""
     version: str = "unknown"
     system_fingerprint: str | Callable[[], str] = "dspark"
     """The value that is sent with every completion (see `fingerprint`). It is a function if it can change."""
@@ -45,8 +47,6 @@ class EndpointSettings:
     """Further accepted names, case-folded, such as the model's short name. /v1/models does not list them."""
     checks_model_names: bool = True
     """Whether a request with any other name is refused. Behind a gateway, the name has been resolved already."""
-    api_key_file: Path | None = None
-    """A file with one key per line."""
     max_body_bytes: int = 4 * 1024 * 1024
     """The size above which a request body gets status 413."""
     body_budget_bytes: int = 512 * 1024 * 1024
@@ -69,22 +69,10 @@ class EndpointSettings:
     """The secret by which a replica recognises its router. Such requests skip the callers' limits, and can resume."""
     cluster_target: str | None = None
     """The cluster file's `target`. It is set if the router itself must check that its replicas have equal weights."""
-    allowed_host: Sequence[str] | None = None
-    allowed_origins: Sequence[str] | None = None
-    max_requests: int = 1024
-    max_requests_per_key: int | None = None
-    requests_per_minute: int | None = None
-    min_priority: int | None = None
-    reasoning_parser: str | None = None
-    reasoning_budget: int = -1
-    default_chat_template_kwargs: str = "{}"
-    public_metrics: bool = False
-    vllm_metrics: bool = False
-    api_key: Sequence[str] | None = field(default=None, repr=False)
 
     @property
     def asks_for_key(self) -> bool:
-        return bool(self.api_key_file or self.api_key)
+        return bool(self.http.api_key_file or self.http.api_key)
 
     def __post_init__(self) -> None:
         for name in ("max_body_bytes", "max_prompts", "keepalive_s", "admission_grace_s", "retry_after_s"):

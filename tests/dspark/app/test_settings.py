@@ -88,7 +88,7 @@ def test_options_reach_the_worker(monkeypatch):
 def test_options_reach_the_endpoint():
     http = changed(HttpOptions, served_model_name=["name", "alias"])
     settings = endpoints.endpoint_settings(http, SamplingDefaults(), {})
-    assert_arrived(settings, http)
+    assert settings.http == http
     assert settings.model_aliases == ("alias",)
 
 

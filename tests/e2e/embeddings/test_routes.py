@@ -14,11 +14,12 @@ from dspark.errors import HungError
 from dspark.process.health import progress
 from dspark_spark.engine import embedding_engine
 from dspark_spark.engine.embedding_engine import Embedder, EmbeddingEngine
-from dspark_spark.http import EndpointSettings, make_server
+from dspark_spark.http import make_server
 from dspark_spark.http.admission import LANGUAGE_MODEL_PATHS
 from dspark_spark.http.embeddings.routes import build_app
 from dspark_spark.monitoring.metrics import ServerMetrics
 from tests.support.processes import wait_until_async
+from tests.support.settings import endpoint_settings
 
 CONTEXT = 16
 TOKENIZER = SimpleNamespace(vocab_size=256, max_token_bytes=4, encode=lambda text, add_special: list(text.encode()))
@@ -52,7 +53,7 @@ async def serving(drain_s=30, **settings):
     engine = EmbeddingEngine(embedder, "tiny", {}, metrics)
     engine.start()
     server = make_server(
-        build_app(engine, TOKENIZER, metrics, EndpointSettings(**settings)), "127.0.0.1", 0, drain_s=drain_s
+        build_app(engine, TOKENIZER, metrics, endpoint_settings(**settings)), "127.0.0.1", 0, drain_s=drain_s
     )
     running = asyncio.create_task(server.serve())
     await wait_until_async(lambda: server.started)

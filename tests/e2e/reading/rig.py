@@ -10,9 +10,10 @@ import httpx
 from dspark.models.text.tokenizer import ChatTokenizer
 from dspark.random_models.tiny_pair import byte_tokenizer
 from dspark_spark.engine.api import Delta, TokenLogprob
-from dspark_spark.http import EndpointSettings, build_app
+from dspark_spark.http import build_app
 from dspark_spark.monitoring.metrics import ServerMetrics
 from dspark_spark.requests.tokenizer import decode_with_special
+from tests.support.settings import endpoint_settings
 
 TEMPLATE = (
     "{% for m in messages %}({{ m.role }}){{ m.content }}<|end|>{% endfor %}"
@@ -74,7 +75,7 @@ async def client_of(app):
 async def language_model(tokenizer=None, image_encoder=None, **settings):
     tokenizer = tokenizer or make_tokenizer()
     engine = LabelEngine(tokenizer)
-    app = build_app(engine, tokenizer, ServerMetrics(0), EndpointSettings(**settings), image_encoder)
+    app = build_app(engine, tokenizer, ServerMetrics(0), endpoint_settings(**settings), image_encoder)
     async with client_of(app) as client:
 
         def post(path, **fields):

@@ -125,7 +125,7 @@ def gateway_in_front(pytestconfig, tmp_path_factory):
     @contextmanager
     def start_servers(build_model_app, settings, limits):
         secret = secrets.token_urlsafe()
-        model_app = build_model_app(replace(settings, **dict.fromkeys(ACCESS_OPTIONS)))
+        model_app = build_model_app(replace(settings, http=replace(settings.http, **dict.fromkeys(ACCESS_OPTIONS))))
         with serve_in_thread(guard_as_model_server(model_app, secret)) as (model_port, model_server):
             address = forwarding.ModelServerAddress(model_port, secret)
             gateway = build_gateway(settings, model_folder, lambda one: ModelServerInThread(one, address, model_server))

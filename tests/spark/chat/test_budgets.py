@@ -5,6 +5,7 @@ from functools import cache
 import pytest
 
 from dspark.sampling.guidance import GrammarCompiler
+from dspark.startup.settings import HttpOptions
 from dspark_spark.chat.reasoning import RequestReasoning
 from dspark_spark.chat.reasoning_budget import make_reasoning_budget
 from dspark_spark.chat.reasoning_detection import detect_reasoning_parser
@@ -25,7 +26,7 @@ TOOLS = [{"function": {"name": "weather", "parameters": CITY}}]
 
 @pytest.fixture(scope="module")
 def shared_endpoint():
-    with running_endpoint(EndpointSettings(reasoning_parser="qwen3")) as endpoint:
+    with running_endpoint(EndpointSettings(HttpOptions(reasoning_parser="qwen3"))) as endpoint:
         yield endpoint
 
 

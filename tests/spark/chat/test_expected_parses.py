@@ -16,6 +16,7 @@ from pathlib import Path
 
 import pytest
 
+from dspark.startup.settings import HttpOptions
 from dspark_spark.http import EndpointSettings
 from tests.spark.chat import families
 from tests.spark.chat.round_trip import ENDS, Judge
@@ -59,7 +60,7 @@ def find_misses(cases, read_template):
 
     for (template, special_tokens, parses_reasoning), group in groupby(sorted(cases, key=server_of), server_of):
         judge = judge_with(special_tokens)
-        settings = EndpointSettings(reasoning_parser=None if parses_reasoning else "none")
+        settings = EndpointSettings(HttpOptions(reasoning_parser=None if parses_reasoning else "none"))
         with running_endpoint(settings, None, judge.tokenizer(read_template(template)), judge.compiler) as endpoint:
             model = Model(endpoint)
             model.engine.max_context = 99_999

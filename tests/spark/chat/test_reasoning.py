@@ -7,6 +7,7 @@ import pytest
 from dspark.models.text.tokenizer import ChatTokenizer
 from dspark.sampling.grammar import GrammarSpec
 from dspark.sampling.guidance import GrammarCompiler
+from dspark.startup.settings import HttpOptions
 from dspark_spark.chat.conversation import chat_conversation
 from dspark_spark.chat.output_parser import OutputParser, OutputSpec
 from dspark_spark.chat.reasoning import MarkerReasoningParser, Phase, RequestReasoning
@@ -31,7 +32,7 @@ TEMPLATE = (
 
 @pytest.fixture(scope="module")
 def shared_endpoint():
-    with running_endpoint(EndpointSettings(reasoning_parser="qwen3")) as endpoint:
+    with running_endpoint(EndpointSettings(HttpOptions(reasoning_parser="qwen3"))) as endpoint:
         yield endpoint
 
 

@@ -9,6 +9,7 @@ import openai
 import pytest
 from pydantic import BaseModel
 
+from dspark.startup.settings import HttpOptions
 from dspark_spark.engine.api import Delta, TokenLogprob
 from dspark_spark.http import EndpointSettings
 from tests.spark.http.answers import CITY, END, USER, last_prompt, rounds
@@ -139,7 +140,7 @@ def test_many_choices_take_turns_in_the_engine(endpoint):
 
 
 def test_logprobs_and_priority_have_bounds(serve_with):
-    with serve_with(EndpointSettings(min_priority=0)) as endpoint:
+    with serve_with(EndpointSettings(HttpOptions(min_priority=0))) as endpoint:
         endpoint.engine.max_context = 2000
         assert endpoint.complete(prompt="a" * 500, n=128, echo=True, logprobs=20).json()["error"]["param"] == "logprobs"
         assert [endpoint.chat(priority=value).status_code for value in (-1, 0)] == [400, 200]
@@ -216,7 +217,7 @@ def test_keys_share_no_cache_and_stay_out_of_the_access_log(serve_with, tmp_path
     caplog.set_level(logging.INFO, "dspark_spark.http.access")
     (tmp_path / "keys").touch(0o600)
     (tmp_path / "keys").write_text("alpha-key\nbeta-key\n")
-    with serve_with(EndpointSettings(api_key_file=tmp_path / "keys")) as endpoint:
+    with serve_with(EndpointSettings(HttpOptions(api_key_file=tmp_path / "keys"))) as endpoint:
         for key, salt in (("alpha-key", None), ("alpha-key", None), ("alpha-key", "s"), ("beta-key", None)):
             body = {"prompt": "private", "cache_salt": salt}
             endpoint.post("/v1/completions", body, headers={"authorization": f"Bearer {key}"})

@@ -8,6 +8,7 @@ from contextlib import ExitStack
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
+from dspark.startup.settings import HttpOptions
 from dspark_spark.http import EndpointSettings
 from dspark_spark.monitoring import vllm_names
 from tests.support.processes import wait_until
@@ -44,7 +45,7 @@ def test_store_is_accepted_and_the_answer_says_that_nothing_was_stored(endpoint)
 
 @pytest.mark.parametrize(("is_public", "status"), [(False, 401), (True, 200)])
 def test_public_metrics_open_no_other_route(serve_with, is_public, status):
-    with serve_with(EndpointSettings(api_key=["a long enough key"], public_metrics=is_public)) as endpoint:
+    with serve_with(EndpointSettings(HttpOptions(api_key=["a long enough key"], public_metrics=is_public))) as endpoint:
         assert endpoint.get("/metrics").status_code == status
         assert endpoint.get("/version").status_code == 401
         assert endpoint.chat().status_code == 401
@@ -52,7 +53,7 @@ def test_public_metrics_open_no_other_route(serve_with, is_public, status):
 
 def test_vllms_names_are_added_only_on_request(serve_with, endpoint):
     assert "vllm:" not in endpoint.get("/metrics").text
-    with serve_with(EndpointSettings(vllm_metrics=True)) as renaming:
+    with serve_with(EndpointSettings(HttpOptions(vllm_metrics=True))) as renaming:
         renaming.metrics.set_load(1, 0, kv_cache_usage=0.25)
         names = {family.name for family in text_string_to_metric_families(renaming.get("/metrics").text)}
         assert renaming.sample('vllm:kv_cache_usage_perc{engine="0",model_name="toy"}') == 0.25

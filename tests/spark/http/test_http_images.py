@@ -18,6 +18,7 @@ from PIL import ExifTags, Image
 from dspark.images.decoding import decode_image
 from dspark.images.formats import PILLOW_FORMATS
 from dspark.images.interface import EncoderError, ImageTile, NoImageEncoder
+from dspark.startup.settings import HttpOptions
 from dspark_spark.chat.media import MAX_IMAGES
 from dspark_spark.chat.tools.template_adapter import probe_template
 from dspark_spark.http import EndpointSettings
@@ -361,7 +362,9 @@ def test_images_are_counted_past_the_context(server, route, name):
 def test_every_route_prepares_images_in_the_scope_of_the_prefix_cache():
     routes = [*(f"/v1/{api}" for api in APIS), "/v1/messages/count_tokens", "/tokenize"]
     messages = [user(image("messages"))]
-    with running_endpoint(EndpointSettings(api_key=["a", "b"]), tokenizer=TOKENIZER, image_encoder=ENCODER) as server:
+    with running_endpoint(
+        EndpointSettings(HttpOptions(api_key=["a", "b"])), tokenizer=TOKENIZER, image_encoder=ENCODER
+    ) as server:
         for key, salt in (("a", None), ("b", None), ("b", "salt")):
             for route in routes:
                 body = {"input" if "responses" in route else "messages": messages, "max_tokens": 1, "cache_salt": salt}

@@ -12,6 +12,7 @@ import pytest
 
 from dspark.errors import UserError
 from dspark.process.access.api_keys import read_api_keys
+from dspark.startup.settings import HttpOptions
 from dspark_spark.engine.api import Delta
 from dspark_spark.http import EndpointSettings
 from dspark_spark.http.connection import ConnectionLimits
@@ -60,7 +61,7 @@ def keys(tmp_path):
 
 def test_keys_may_be_hashes_and_the_file_is_followed(serve_with, keys):
     hashed = read_api_keys(keys)[0]
-    with serve_with(EndpointSettings(api_key_file=keys)) as endpoint:
+    with serve_with(EndpointSettings(HttpOptions(api_key_file=keys))) as endpoint:
 
         def admitted():
             tried = (ALPHA, BETA, DELTA, hashed)
@@ -78,7 +79,7 @@ def test_keys_may_be_hashes_and_the_file_is_followed(serve_with, keys):
 
 
 def test_host_allow_list(serve_with):
-    with serve_with(EndpointSettings(allowed_host=["llm.test:8000", "*.lab.test", "::1"])) as endpoint:
+    with serve_with(EndpointSettings(HttpOptions(allowed_host=["llm.test:8000", "*.lab.test", "::1"]))) as endpoint:
         for host in ("llm.test", "LLM.test.:1", "a.lab.test", "[::1]:8000"):
             assert endpoint.get("/v1/models", headers={"host": host}).status_code == 200
         for host in ("other.test", "llm.test.other.test", "lab.test", ""):
@@ -87,7 +88,9 @@ def test_host_allow_list(serve_with):
 
 
 def test_requests_at_once_per_key_and_in_all(serve_with, keys):
-    with serve_with(EndpointSettings(api_key_file=keys, max_requests=2, max_requests_per_key=1)) as endpoint:
+    with serve_with(
+        EndpointSettings(HttpOptions(api_key_file=keys, max_requests=2, max_requests_per_key=1))
+    ) as endpoint:
         endpoint.engine.scripts = {"x": [threading.Event()]}
 
         def ask(key):
@@ -104,7 +107,7 @@ def test_requests_at_once_per_key_and_in_all(serve_with, keys):
 
 
 def test_without_keys_the_rate_is_that_of_an_address(serve_with):
-    with serve_with(EndpointSettings(requests_per_minute=1)) as endpoint:
+    with serve_with(EndpointSettings(HttpOptions(requests_per_minute=1))) as endpoint:
         assert endpoint.chat().status_code == 200
         assert endpoint.chat().json()["error"]["code"] == "rate_limit_exceeded"
 

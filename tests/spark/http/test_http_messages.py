@@ -3,6 +3,7 @@
 import anthropic
 import pytest
 
+from dspark.startup.settings import HttpOptions
 from dspark_spark.engine.api import Delta, EngineUnavailableError
 from dspark_spark.http import EndpointSettings
 from tests.spark.http.answers import CITY, IGNORED, USER, allows, call, last_prompt, rounds
@@ -122,7 +123,7 @@ def test_errors_have_the_shape_of_this_api(endpoint, client):
 def test_the_key_comes_as_x_api_key(serve_with, tmp_path):
     (tmp_path / "keys").touch(0o600)
     (tmp_path / "keys").write_text("secret-key\n")
-    with serve_with(EndpointSettings(api_key_file=tmp_path / "keys")) as endpoint:
+    with serve_with(EndpointSettings(HttpOptions(api_key_file=tmp_path / "keys"))) as endpoint:
         sent = [endpoint.get("/v1/models", headers={"x-api-key": key}) for key in ("secret-key", "other", "")]
         assert [answer.status_code for answer in sent] == [200, 401, 401]
         with client_of(endpoint, "secret-key") as client:

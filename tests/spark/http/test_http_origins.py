@@ -7,6 +7,7 @@ import pytest
 
 from dspark.errors import UserError
 from dspark.process.access.origins import origin_pattern
+from dspark.startup.settings import HttpOptions
 from dspark_spark.http import EndpointSettings
 from dspark_spark.http.placeholder import PlaceholderServer
 from tests.spark.http.conftest import running_endpoint
@@ -19,7 +20,7 @@ KEYED = {"origin": PAGE, "authorization": "Bearer k"}
 
 @pytest.fixture(scope="module")
 def shared_endpoint():
-    settings = EndpointSettings(allowed_origins=[f'["{PAGE}"]'], api_key=["k"], allowed_host=["127.0.0.1"])
+    settings = EndpointSettings(HttpOptions(allowed_origins=[f'["{PAGE}"]'], api_key=["k"], allowed_host=["127.0.0.1"]))
     with running_endpoint(settings) as endpoint:
         yield endpoint
 
@@ -85,7 +86,7 @@ def test_the_page_can_read_answers_streams_and_errors(endpoint, monkeypatch):
 
 @pytest.mark.parametrize("values", [None, ["[]"]])
 def test_closed_by_default(values):
-    with running_endpoint(EndpointSettings(allowed_origins=values)) as endpoint:
+    with running_endpoint(EndpointSettings(HttpOptions(allowed_origins=values))) as endpoint:
         answer = endpoint.http.options("/v1/models", headers=ASKS)
     assert (answer.status_code, ALLOWED in answer.headers) == (405, False)
 

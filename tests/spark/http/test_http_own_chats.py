@@ -6,11 +6,13 @@ import pytest
 
 from dspark.app.serving import chat_advice
 from dspark.hub import catalog
+from dspark.startup.settings import HttpOptions
 from dspark.targets.source import open_target
 from dspark_spark.http import EndpointSettings
 from dspark_spark.http.own_chats import BASE_MODEL_DEFAULT_TOKENS
 from dspark_spark.http.settings import ChatAdvice
 from dspark_spark.requests.defaults import SamplingDefaults, check_names, read_defaults
+from tests.support.settings import endpoint_settings
 
 QWEN = "unsloth/Qwen3.5-4B-MTP-GGUF:Q4_K_M"
 
@@ -32,7 +34,7 @@ def tokenizer(packed_pair):
 )
 def test_the_templates_own_default_decides_whether_a_plain_request_reasons(tokenizer, condition, variables, reasons):
     template = "{{ messages[0].content }}<think>{% if not (" + condition + ") %}</think>{% endif %}"
-    settings = EndpointSettings(default_chat_template_kwargs=variables)
+    settings = EndpointSettings(HttpOptions(default_chat_template_kwargs=variables))
     assert chat_advice.is_reasoning_default(settings, tokenizer.with_template(template)) is reasons
 
 
@@ -53,9 +55,9 @@ def test_the_advised_sampling_yields_to_what_the_request_has(serve_with):
 def test_the_makers_sampling_follows_the_reasoning_switch_and_spares_the_api(
     serve_with, tokenizer, options, default_top_p
 ):
-    reasons = chat_advice.is_reasoning_default(EndpointSettings(**options), tokenizer)
+    reasons = chat_advice.is_reasoning_default(endpoint_settings(**options), tokenizer)
     advice = chat_advice.advise(QWEN, "auto", SamplingDefaults(), reasons_by_default=reasons)
-    with serve_with(EndpointSettings(chat_advice=advice, **options)) as endpoint:
+    with serve_with(endpoint_settings(chat_advice=advice, **options)) as endpoint:
         endpoint.chat()
         for fields in ({}, {"enable_thinking": True}, {"enable_thinking": False}, {"temperature": 0.5}):
             endpoint.chat(dspark_chat=True, **fields)

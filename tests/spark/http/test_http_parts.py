@@ -2,6 +2,7 @@
 
 import pytest
 
+from dspark.startup.settings import HttpOptions
 from dspark_spark.engine.api import Delta, TokenLogprob
 from dspark_spark.http import EndpointSettings
 from dspark_spark.http.logprobs import LogprobBuffer
@@ -16,7 +17,7 @@ UP_TO_NAME = WHOLE[: WHOLE.index('"f')]
 
 @pytest.fixture(scope="module")
 def shared_endpoint():
-    with running_endpoint(EndpointSettings(reasoning_parser="qwen3")) as endpoint:
+    with running_endpoint(EndpointSettings(HttpOptions(reasoning_parser="qwen3"))) as endpoint:
         yield endpoint
 
 

@@ -12,6 +12,7 @@ from typing import Any
 
 import pytest
 
+from dspark.startup.settings import HttpOptions
 from dspark_spark.engine.api import SamplingParams
 from dspark_spark.http import EndpointSettings, fingerprint
 
@@ -170,7 +171,7 @@ def test_api_keys(serve_with: Callable[..., Any], tmp_path: Path) -> None:
     key_file = tmp_path / "keys"
     key_file.touch(0o600)
     key_file.write_text("# two keys\nalpha-key\n\nbeta-key\n")
-    with serve_with(EndpointSettings(api_key_file=key_file)) as endpoint:
+    with serve_with(EndpointSettings(HttpOptions(api_key_file=key_file))) as endpoint:
         for path in ("/health", "/ready"):
             assert endpoint.get(path).status_code == 200
         for path in ("/v1/models", "/metrics", "/version", "/nowhere"):
@@ -191,7 +192,7 @@ def test_api_keys_beyond_ascii(serve_with: Callable[..., Any], tmp_path: Path) -
     key_file = tmp_path / "keys"
     key_file.touch(0o600)
     key_file.write_text("caf\u00e9-1 # a name\n", "utf-8")
-    with serve_with(EndpointSettings(api_key_file=key_file)) as endpoint:
+    with serve_with(EndpointSettings(HttpOptions(api_key_file=key_file))) as endpoint:
         for key, status in ((b"caf\xc3\xa9-1", 200), (b"caf\xe9-1", 200), (b"caf-1", 401), (b"caf\xc3-1", 401)):
             answer = endpoint.get("/v1/models", headers={b"authorization": b"Bearer " + key})
             assert answer.status_code == status
@@ -201,7 +202,9 @@ def test_api_keys_beyond_ascii(serve_with: Callable[..., Any], tmp_path: Path) -
 def test_keys_of_the_command_line(serve_with: Callable[..., Any], tmp_path: Path, in_file: str | None) -> None:
     (tmp_path / "keys").touch(0o600)
     (tmp_path / "keys").write_text(in_file or "")
-    settings = EndpointSettings(api_key=["alpha-key", "beta-key"], api_key_file=in_file and tmp_path / "keys")
+    settings = EndpointSettings(
+        HttpOptions(api_key=["alpha-key", "beta-key"], api_key_file=in_file and tmp_path / "keys")
+    )
     assert "alpha-key" not in repr(settings)
     with serve_with(settings) as endpoint:
         for key, status in (
@@ -220,7 +223,7 @@ def test_key_file_without_a_key_does_not_open_the_endpoint(serve_with: Callable[
     key_file.write_text("# none\n")
     with (
         pytest.raises(ValueError, match="--api-key-file"),
-        serve_with(EndpointSettings(api_key_file=key_file)),
+        serve_with(EndpointSettings(HttpOptions(api_key_file=key_file))),
     ):
         pass
 

@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from dspark.startup.settings import HttpOptions
 from dspark_spark.http import EndpointSettings, make_server
 
 CHAT = "/v1/chat/completions"
@@ -96,7 +97,7 @@ def test_slashes_open_no_path_that_wants_a_key(serve_with: Callable[..., Any], t
     keys = tmp_path / "keys"
     keys.touch(0o600)
     keys.write_text("secret-key\n")
-    with serve_with(EndpointSettings(api_key_file=keys)) as endpoint:
+    with serve_with(EndpointSettings(HttpOptions(api_key_file=keys))) as endpoint:
         assert endpoint.get("/health/").status_code == 200
         for path in ("/v1/models/", "//v1/models", "/health/../v1/models", "//metrics"):
             assert endpoint.http.get(f"{endpoint.url}{path}").status_code in (401, 404)

@@ -4,6 +4,7 @@ import asyncio
 
 import pytest
 
+from dspark.startup.settings import HttpOptions
 from dspark_spark.http import EndpointSettings, limits
 
 LENGTH = [(b"content-length", b"4")]
@@ -36,7 +37,7 @@ def test_a_place_is_free_once_the_answer_is_complete(headers, more_body, expecte
             if scope["path"] == "/first":
                 await ask("/again")
 
-    middleware = limits.RequestLimits(app, EndpointSettings(max_requests_per_key=1))
+    middleware = limits.RequestLimits(app, EndpointSettings(HttpOptions(max_requests_per_key=1)))
     asyncio.run(ask("/first"))
     assert statuses == expected_statuses
     assert not middleware._running_by_caller
@@ -59,6 +60,6 @@ def test_a_request_gets_the_place_of_a_stream_that_its_client_has_just_closed(mo
         scopes = [{"type": "http", "method": "POST", "path": path} for path in ("/first", "/again")]
         await asyncio.gather(*(middleware(scope, None, send) for scope in scopes))
 
-    middleware = limits.RequestLimits(app, EndpointSettings(max_requests_per_key=1))
+    middleware = limits.RequestLimits(app, EndpointSettings(HttpOptions(max_requests_per_key=1)))
     asyncio.run(ask_twice())
     assert served_paths == ["/first", "/again"]

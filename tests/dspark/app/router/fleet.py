@@ -12,11 +12,12 @@ from contextlib import closing
 import httpx
 
 from dspark.app.router import control
-from dspark_spark.http import EndpointSettings, build_app
+from dspark_spark.http import build_app
 from dspark_spark.monitoring.metrics import ServerMetrics
 from tests.dspark.app.router.routers import ENVIRONMENT, SECRET, free_port, router_command
 from tests.spark.http.conftest import EOS, ByteChatTokenizer, ScriptedEngine, serve_in_thread
 from tests.support.processes import wait_until
+from tests.support.settings import endpoint_settings
 
 CHAT = "/v1/chat/completions"
 TEXT = "/v1/completions"
@@ -36,7 +37,7 @@ class Replica:
         self.fault = None
         self.is_frozen = False
         self.posts = []
-        settings = EndpointSettings(router_secret=SECRET, **settings)
+        settings = endpoint_settings(router_secret=SECRET, **settings)
         self._app = build_app(self.engine, ByteChatTokenizer(), ServerMetrics(3), settings)
         self.port, self.server = stack.enter_context(serve_in_thread(self._answer, router_secret=SECRET))
         self.url = f"dspark://127.0.0.1:{self.port}"

@@ -30,6 +30,7 @@ from tests.dspark.app.router.fleet import die
 from tests.dspark.app.router.routers import SECRET, router_in_thread
 from tests.spark.http.conftest import serve_in_thread
 from tests.support.processes import wait_until
+from tests.support.settings import endpoint_settings
 
 pytestmark = pytest.mark.system
 
@@ -129,7 +130,7 @@ class Rig:
         bridge = bridge or EngineBridge(self.spark.engine, "tiny", self.spark.facts | (facts or {}))
         settings = {"router_secret": SECRET, "reasoning_parser": "deepseek_r1", "reasoning_budget": 6} | settings
         return build_app(
-            bridge, self.spark.tokenizer.with_template(TEMPLATE), self.spark.metrics, EndpointSettings(**settings)
+            bridge, self.spark.tokenizer.with_template(TEMPLATE), self.spark.metrics, endpoint_settings(**settings)
         )
 
     async def route(self, scope, receive, send):
