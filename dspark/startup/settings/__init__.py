@@ -21,26 +21,3 @@ from dspark.startup.settings.speculation import (
     SpeculativeShorthands,
     WorkAhead,
 )
-
-__all__ = [
-    "AnswerMemoryOptions",
-    "ComputeMode",
-    "DecodingOptions",
-    "DraftingOptions",
-    "HttpOptions",
-    "JoiningOptions",
-    "LendOptions",
-    "LinkOptions",
-    "LogFormat",
-    "LogLevel",
-    "LogOptions",
-    "ModelOptions",
-    "ParallelismOptions",
-    "RankExchange",
-    "RankSamplingMode",
-    "RankTransport",
-    "RequestGroups",
-    "SpeculativeShorthands",
-    "WorkAhead",
-    "WorkerHttp",
-]
