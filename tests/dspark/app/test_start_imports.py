@@ -7,7 +7,7 @@ import pytest
 
 BEFORE_SPAWNING = ["dspark.cli", "dspark.app.instances.head_start"]
 CLIENT = ["dspark.app.cli", "dspark.app.commands.chatting", "dspark.app.chat.session", "dspark.hub.model_names"]
-BEFORE_THE_WORKER = ["dspark.app.cli", "dspark.app.commands.serving", "dspark.app.roles.server"]
+BEFORE_THE_WORKER = ["dspark.app.cli", "dspark.app.commands.serving"]
 SERVER = ["dspark.app.commands.serving", "dspark.startup.steps", "dspark_spark.build", "dspark_spark.http"]
 
 
