@@ -182,13 +182,13 @@ def tiny_endpoint(packed_pair: TinyPair, tiny_worker: LocalWorker) -> Iterator[R
 
 
 def run_endpoint(pair: TinyPair, worker: str | None, speculative: str) -> Iterator[RunningEndpoint]:
-    from dspark.app.serving import standalone
     from dspark.startup.settings import ModelOptions
     from dspark_spark.engine.async_engine import EngineBridge
     from dspark_spark.http import EndpointSettings, build_app, make_server
+    from tests.support.servers import build_spark
 
     machine = ModelOptions(str(pair.target), "cpu", "fp32", 1, 4, 256)
-    spark = standalone.build_spark(machine, speculative, worker, 60_000)
+    spark = build_spark(machine, speculative, worker, 60_000)
     bridge = EngineBridge(spark.engine, spark.model_name, spark.facts)
     listening = threading.Event()
     port: list[int] = []

@@ -8,8 +8,9 @@ from typer import Option
 
 from dspark.app import laboratory
 from dspark.app.serving import standalone, worker_setup
-from dspark.startup.settings import DraftingOptions
+from dspark.startup.settings import DecodingOptions, DraftingOptions
 from dspark.startup.settings.common import DEFAULT_SPECULATIVE, Device, Dtype, Json, Speculative, Target, Threads
+from dspark.startup.settings.verifier import VerifierOptions
 
 
 def bench_plan(
@@ -36,6 +37,7 @@ def bench_plan(
         result = laboratory.load("simulated_fleets", "`dspark bench plan --simulated`")()
     else:
         fixed_depth = DraftingOptions(stop_below=0.0)  # the capacity model assumes that a worker never stops early
+        decoding = DecodingOptions(speculative=speculative, draft_deadline_ms=5000, adaptive_depth=False)
         pair = standalone.open_pair(options, speculative, lambda line: None)
         with worker_setup.local_workers(options, pair, 1, fixed_depth, restart=False, log=lambda line: None) as workers:
             drafter = pair.drafter
@@ -44,7 +46,9 @@ def bench_plan(
             (worker,) = workers
             worker.wait_ready()
             result = benchmark.run(
-                lambda relay: standalone.build_spark(options, speculative, relay, deadline_ms=5000),
+                lambda relay: standalone.load_spark(
+                    options, VerifierOptions(decoding=decoding, worker_addresses=[relay])
+                ),
                 worker.endpoint,
                 drafter,
                 repetitions,

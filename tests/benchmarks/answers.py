@@ -21,6 +21,7 @@ from dspark.process.output import plots
 from dspark.process.output.tables import as_columns
 from dspark.training.held_out import chat
 from tests.benchmarks import answer_prompts
+from tests.lab import saved_plots
 
 WAVE = 10
 """Earlier prompts that are asked at once. Each wave is a point of the plot."""
@@ -150,7 +151,9 @@ def draw(result: dict[str, Any], file: Path) -> None:
     figure = plots.new_figure(max(5, 3 * len(traffic)), 3.3)
     panels = figure.subplots(1, len(traffic), sharey=True, squeeze=False)[0]
     for axes, (kind, one) in zip(panels, traffic.items(), strict=True):
-        axes.plot(*zip(*one["by_answers_seen"], strict=True), "o-", color=plots.BLUE, label="with --remember-answers")
+        axes.plot(
+            *zip(*one["by_answers_seen"], strict=True), "o-", color=saved_plots.BLUE, label="with --remember-answers"
+        )
         forgets = one["tokens_per_step"][FORGETS]
         axes.axhline(forgets, color=plots.GREY, linestyle="--", label="without, on the last point's prompts")
         axes.set(title=f"{kind}: {one['gain']:.2f} times after {result['earlier']}", xlabel="answers seen")
@@ -158,4 +161,4 @@ def draw(result: dict[str, Any], file: Path) -> None:
     panels[0].set(ylabel="acceptance length", ylim=(1, 1.05 * panels[0].get_ylim()[1]))
     panels[0].legend(loc="lower right", frameon=False, fontsize="small")
     figure.supxlabel(f"{result['model']}. Each point has new, model-written prompts.", fontsize="small")
-    plots.save(figure, file)
+    saved_plots.save(figure, file)

@@ -51,6 +51,7 @@ from tests.benchmarks import compute_servers, server_memory
 from tests.benchmarks.compute_servers import CABLE_BYTES, EXCHANGE_SECONDS, ComputePair, FirstSide, SecondSide, Testbed
 from tests.benchmarks.llama_servers import Peer
 from tests.benchmarks.spread_servers import SpreadServer
+from tests.lab import saved_plots
 from tests.lab.two_hosts import Cable, TwoHosts
 
 ALONE = "one machine"
@@ -274,7 +275,7 @@ def draw(result: Mapping[str, Any], file: Path) -> None:
     rates = [row["mbit_per_s"] or unlimited_x for row in rows]
     figure = plots.new_figure(7.5, 4.0)
     axes = figure.subplots()
-    for case, other, colour in (("chat", "prefill", plots.BLUE), ("prefill", "chat", plots.RED)):
+    for case, other, colour in (("chat", "prefill", saved_plots.BLUE), ("prefill", "chat", saved_plots.RED)):
         gains = [row[case]["ratio"] for row in rows]
         axes.errorbar(rates, gains, [row[case]["error"] or 0 for row in rows], fmt="o-", color=colour, label=case)
         for rate, gain, row in zip(rates, gains, rows, strict=True):
@@ -288,7 +289,7 @@ def draw(result: Mapping[str, Any], file: Path) -> None:
     axes.spines[["top", "right"]].set_visible(False)
     axes.legend(loc="lower right", frameon=False)
     figure.supxlabel(f"dspark bench compute: {_describe_method(result)}", x=0.01, ha="left", fontsize=8)
-    plots.save(figure, file)
+    saved_plots.save(figure, file)
 
 
 def _describe_method(result: Mapping[str, Any]) -> str:

@@ -10,8 +10,12 @@ from dspark.bench.cases import named_case
 from dspark.bench.speculation_report import SPECULATIVE, WHOLE_TEXT
 from dspark.errors import UserError
 from dspark.process.output import plots
+from tests.lab import saved_plots
 
-_LINES = {SPECULATIVE: ("the drafter reads its window", plots.BLUE), WHOLE_TEXT: ("it reads the whole text", plots.RED)}
+_LINES = {
+    SPECULATIVE: ("the drafter reads its window", saved_plots.BLUE),
+    WHOLE_TEXT: ("it reads the whole text", saved_plots.RED),
+}
 
 
 def figures_in(file: Path) -> dict[str, Any] | None:
@@ -69,6 +73,6 @@ def draw(figures: Mapping[str, Any], file: Path, figures_file: Path | None) -> N
     axes.spines[["top", "right"]].set_visible(False)
     axes.legend(loc="lower left", frameon=False)
     figure.supxlabel(textwrap.fill(figures["method"], 130), x=0.01, ha="left", fontsize=8)
-    plots.save(figure, file)
+    saved_plots.save(figure, file)
     if figures_file:
-        plots.save_figures(figures, figures_file)
+        saved_plots.save_figures(figures, figures_file)

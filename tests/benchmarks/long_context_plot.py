@@ -9,6 +9,7 @@ from typing import Any
 from dspark.errors import UserError
 from dspark.process.output import plots
 from tests.benchmarks.long_context import OWN
+from tests.lab import saved_plots
 
 _TITLES = {"decoding": "Decoding after that context", "prefill": "Prefill of the step that ends there"}
 _PEER_COLOR = "#59636e"
@@ -61,14 +62,14 @@ def draw(figures: Mapping[str, Any], file: Path, figures_file: Path | None = Non
         _draw_curves(axes, figures["curves"][work], figures["peer"])
     figure.suptitle(figures["model"], x=0.01, ha="left", fontweight="bold", parse_math=False)
     figure.supxlabel(textwrap.fill(figures["method"], 150), x=0.01, ha="left", fontsize=8, parse_math=False)
-    plots.save(figure, file)
+    saved_plots.save(figure, file)
     if figures_file:
-        plots.save_figures(figures, figures_file)
+        saved_plots.save_figures(figures, figures_file)
 
 
 def _draw_curves(axes: Any, points: Sequence[Mapping[str, Any]], peer: str) -> None:
     contexts = [point["context"] for point in points]
-    for name, color, label_offset in ((OWN, plots.BLUE, 8), (peer, _PEER_COLOR, -15)):
+    for name, color, label_offset in ((OWN, saved_plots.BLUE, 8), (peer, _PEER_COLOR, -15)):
         rates = [point["tok_s"][name] for point in points]
         axes.plot(contexts, rates, "o-", color=color, label=name)
         for context, rate in zip(contexts, rates, strict=True):

@@ -25,8 +25,9 @@ from dspark.process.output import plots
 from tests.benchmarks.llama_servers import IK, LLAMA, Kind
 from tests.benchmarks.peers import chosen_cases
 from tests.benchmarks.peers_report import DEFAULTS, OWN, OWN_ALONE, TUNED, describe_sampling, peer_builds
+from tests.lab import saved_plots
 
-_OURS = plots.BLUE
+_OURS = saved_plots.BLUE
 _THEIRS = plots.GREY
 _SLOWER = "#d1d9e0"
 _INK = "#1f2328"
@@ -171,7 +172,7 @@ def read(file: Path) -> list[Panel]:
 
 def write_figures(panels: Sequence[Panel], file: Path) -> None:
     """Save only the data that the plot shows, which is small enough to commit with it. Raises UserError."""
-    plots.save_figures({"panels": [asdict(panel) for panel in panels]}, file)
+    saved_plots.save_figures({"panels": [asdict(panel) for panel in panels]}, file)
 
 
 def draw(panels: Sequence[Panel], file: Path) -> None:
@@ -211,7 +212,7 @@ def draw(panels: Sequence[Panel], file: Path) -> None:
         sides = [Patch(color=_OURS, label="dspark"), Patch(color=_THEIRS, label=_rival(panels))]
         figure.legend(handles=sides, loc="upper right", ncols=2, frameon=False, borderaxespad=1.0)
         figure.text(0.2, 0.15, "\n".join(caption), size=8.5, color=_FAINT, linespacing=1.5, transform=inches)
-        plots.save(figure, file)
+        saved_plots.save(figure, file)
 
 
 def _count_columns(panels: Sequence[Panel]) -> int:

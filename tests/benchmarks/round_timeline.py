@@ -18,6 +18,7 @@ import numpy as np
 from dspark.bench.streamed_completions import TimedCompletion, call
 from dspark.process.output import plots
 from dspark_spark.engine.step import DRAFTING_LAPS
+from tests.lab import saved_plots
 
 STAGES = (*DRAFTING_LAPS, "verify", "sample")
 
@@ -158,12 +159,14 @@ def draw(timeline: Mapping[str, Any], title: str, file: Path) -> None:
     _, miss_answered_ms = timeline["steps"][0]["wait"]
     passes = timeline["passes"]
     draw_bars(
-        [span for span in passes if span[1] <= miss_answered_ms], 0, plots.RED, "a pass that the target waits for"
+        [span for span in passes if span[1] <= miss_answered_ms], 0, saved_plots.RED, "a pass that the target waits for"
     )
-    draw_bars([span for span in passes if span[1] > miss_answered_ms], 0, plots.BLUE, "a pass over likely outcomes")
+    draw_bars(
+        [span for span in passes if span[1] > miss_answered_ms], 0, saved_plots.BLUE, "a pass over likely outcomes"
+    )
     axes.set_yticks([0, 1], ["drafter's machine", "target's machine"])
     axes.set(xlabel="milliseconds", ylim=(-0.5, 1.8), xlim=(0, None))
     axes.set_title(title, loc="left", fontweight="bold")
     axes.spines[["top", "right"]].set_visible(False)
     figure.legend(loc="outside lower center", ncols=2, frameon=False)
-    plots.save(figure, file)
+    saved_plots.save(figure, file)

@@ -11,6 +11,7 @@ from collections import defaultdict
 from dspark import cli
 from dspark.models.engines.packed.network import PackedNetwork
 from dspark_spark.stages import follower
+from tests.lab import saved_plots
 
 LAYERS = 36
 HIDDEN_SIZE = 2048
@@ -47,7 +48,7 @@ def draw_passes(log, file):
     axes = figure.subplots()
     for row, passes in enumerate(rows):
         spans = [(start_s - origin_s, end_s - start_s) for start_s, end_s, _ in passes]
-        colours = [plots.RED if number % 8 == 0 else plots.BLUE for number in range(len(passes))]
+        colours = [saved_plots.RED if number % 8 == 0 else saved_plots.BLUE for number in range(len(passes))]
         axes.broken_barh(spans, (row - 0.4, 0.8), facecolors=colours, edgecolor="white", linewidth=0.5)
     axes.set_yticks(range(len(rows)), [*(f"stage {number}" for number in range(1, len(rows))), "server"])
     axes.invert_yaxis()
@@ -58,7 +59,7 @@ def draw_passes(log, file):
     method = "A simulation: the real engine and links, with stages that sleep for SmolLM3-3B's times."
     method += " Every eighth micro-batch is red."
     figure.supxlabel(method, x=0.01, ha="left", fontsize=8)
-    plots.save(figure, file)
+    saved_plots.save(figure, file)
 
 
 if __name__ == "__main__":

@@ -33,13 +33,14 @@ from dspark_spark.engine.runner import EngineRunner
 from tests.conftest import RunningEndpoint, TinyPair, run_endpoint, worker_arguments
 from tests.support.process_status import process_state
 from tests.support.processes import wait_until
+from tests.support.servers import build_spark
 
 pytestmark = pytest.mark.system
 
 PROMPT = [3, 14, 15, 92, 65, 35]
 TOKENS = 240
 DEADLINE_MS = 300
-BUILD = standalone.build_spark
+BUILD = build_spark
 
 
 @dataclass

@@ -10,11 +10,11 @@ import pytest
 from typer.testing import CliRunner
 
 from dspark.app.cli import app
-from dspark.app.serving import standalone
 from dspark.errors import UserError
 from dspark.startup.settings import ModelOptions
 from dspark_proto.conformance import facts_from_file
 from tests.conftest import run_endpoint
+from tests.support.servers import build_spark, one_local_worker
 
 pytestmark = pytest.mark.system
 
@@ -116,9 +116,7 @@ print(drafter.config.target_layer_ids, [name for name in sys.modules if "conform
 def test_a_workers_file_names_a_facts_file(packed_pair, facts, peer):
     listed = facts.with_name("workers.txt")
     listed.write_text(f"{peer} facts.json\n")
-    engine = standalone.build_spark(
-        machine(packed_pair), packed_pair.speculative(), None, 2000, workers_file=listed
-    ).engine
+    engine = build_spark(machine(packed_pair), packed_pair.speculative(), None, 2000, workers_file=listed).engine
     engine.start()
     try:
         assert engine.link.wait_up(60)
@@ -149,7 +147,7 @@ def test_a_wrong_field_is_named_at_the_start(packed_pair, facts, peer, tmp_path,
     document["compatibility"][field] = value
     (path := tmp_path / "wrong.json").write_text(json.dumps(document))
     with pytest.raises(UserError, match=f"wrong.json: .*{said}"):
-        standalone.build_spark(machine(packed_pair), naming(path), peer, 2000)
+        build_spark(machine(packed_pair), naming(path), peer, 2000)
 
 
 @pytest.mark.parametrize(
@@ -175,7 +173,7 @@ def test_a_file_saved_on_windows_reads_the_same(facts, tmp_path):
 
 
 def test_serve_says_that_it_cannot_start_such_a_drafter(packed_pair, facts):
-    starting = standalone.one_local_worker(machine(packed_pair), naming(facts), restart=False)
+    starting = one_local_worker(machine(packed_pair), naming(facts), restart=False)
     with pytest.raises(UserError, match="dspark spark --worker"), starting:
         pass
 

@@ -5,19 +5,16 @@ These callers usually give every size themselves, so that their results do not d
 *Spark* is the verifier's name in code. A `ModelPair` is a target with its drafter, and `AUTO` leaves a size to dspark.
 """
 
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
-from pathlib import Path
+from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from dspark.app.console import say
-from dspark.app.serving import model_setup, process_setup, verifier_setup, worker_setup
-from dspark.app.serving.local_worker import LocalWorker
+from dspark.app.serving import model_setup, process_setup, verifier_setup
 from dspark.app.serving.model_setup import ResolvedModel
 from dspark.models.engines.engine import PACKED
 from dspark.startup.capacity import VERIFIER_SLOTS
 from dspark.startup.request import AUTO, given_or
-from dspark.startup.settings import DecodingOptions, DraftingOptions, ModelOptions
+from dspark.startup.settings import ModelOptions
 from dspark.startup.settings.verifier import VerifierOptions
 from dspark.startup.worker_origin import WorkerOrigin
 
@@ -88,34 +85,9 @@ def resolve_model(options: ModelOptions, pair: ModelPair) -> ResolvedModel:
     )
 
 
-@contextmanager
-def one_local_worker(
-    options: ModelOptions, speculative: str, *, restart: bool, log: Callable[[str], None] = say, copy: bool = True
-) -> Iterator[LocalWorker | None]:
-    """Run a worker process for the duration of the block. Yield None if the configuration needs none."""
-    pair = open_pair(options, speculative, log)
-    with worker_setup.local_workers(options, pair, 1, DraftingOptions(copy=copy), restart=restart, log=log) as workers:
-        yield workers[0] if workers else None
-
-
 def load_spark(options: ModelOptions, verifier: VerifierOptions) -> LoadedVerifier:
     """Open the pair quietly, and load a verifier whose workers the caller has started."""
     worker_origin = WorkerOrigin.USER if verifier.has_user_workers else WorkerOrigin.NONE
     pair = open_pair(options, verifier.decoding.speculative, lambda line: None, worker_origin=worker_origin)
     model = resolve_model(options, pair)
     return verifier_setup.load_spark(model.pair, verifier_setup.spark_settings(model, verifier))
-
-
-def build_spark(
-    options: ModelOptions,
-    speculative: str,
-    worker: str | Sequence[str] | None,
-    deadline_ms: int,
-    workers_file: Path | None = None,
-) -> LoadedVerifier:
-    """Load a verifier that drafts at a fixed depth. `worker` is one address, several, or None."""
-    decoding = DecodingOptions(speculative=speculative, draft_deadline_ms=deadline_ms, adaptive_depth=False)
-    addresses = [worker] if isinstance(worker, str) else worker or ()
-    return load_spark(
-        options, VerifierOptions(decoding=decoding, worker_addresses=addresses, workers_file=workers_file)
-    )

@@ -1,10 +1,9 @@
-"""Creates and saves the figures of benchmarks and training reports. matplotlib is optional, and imported on demand."""
+"""Creates the figures of benchmarks and training reports. matplotlib is optional, and imported on demand."""
 
 import base64
 import html
 import importlib.util
 import io
-import json
 from pathlib import Path
 from typing import Any
 
@@ -12,8 +11,6 @@ from dspark.errors import UserError
 from dspark.process.installation import packages
 
 FORMATS = (".svg", ".png")
-BLUE = "#0969da"
-RED = "#d1242f"
 GREY = "#afb8c1"
 
 
@@ -41,25 +38,6 @@ def new_figure(width: float, height: float, layout: Any = "constrained") -> Any:
     from matplotlib.figure import Figure
 
     return Figure(figsize=(width, height), facecolor="white", layout=layout)
-
-
-def save(figure: Any, file: Path) -> None:
-    """Write a figure reproducibly, so that a committed picture changes only with its data. Raises UserError."""
-    import matplotlib
-
-    try:
-        with matplotlib.rc_context({"svg.hashsalt": "dspark"}):
-            figure.savefig(file, dpi=160, metadata={"Date": None})
-    except OSError as error:
-        raise UserError(f"{file}: {error.strerror}") from None
-
-
-def save_figures(figures: object, file: Path) -> None:
-    """Save the data that a picture shows as JSON, from which it can be redrawn. Raises UserError."""
-    try:
-        file.write_text(json.dumps(figures, indent=1) + "\n", "utf-8")
-    except OSError as error:
-        raise UserError(f"{file}: {error.strerror}") from None
 
 
 def inline(figure: Any, description: str) -> str:

@@ -11,6 +11,7 @@ from dspark.process.output import plots, tables
 from tests.benchmarks.jobs.catalogue import JOBS, MODEL_FORMATS
 from tests.benchmarks.jobs.results import ArmResult, JobResult
 from tests.benchmarks.jobs.testbed import OTHER_BUILD, OWN, Job
+from tests.lab import saved_plots
 
 _GENERATED_PART = re.compile(r"(?<=<!-- dspark bench jobs -->\n).*(?=<!-- end of dspark bench jobs -->)", re.DOTALL)
 _HEAD = (
@@ -88,7 +89,7 @@ def draw(results: Results, file: Path) -> None:
     axes = figure.subplots()
     for place, (_, result) in enumerate(rows):
         ratio, error = result.speedup(result.peer)
-        axes.barh(place, ratio, xerr=error, height=0.7, color=plots.BLUE if ratio >= 1 else plots.GREY)
+        axes.barh(place, ratio, xerr=error, height=0.7, color=saved_plots.BLUE if ratio >= 1 else plots.GREY)
         axes.annotate(f"{ratio:.2f}", (1, place), xycoords=("axes fraction", "data"), va="center", weight="bold")
     earlier = [
         (result.speedup(result.peer, of=OTHER_BUILD)[0], place)
@@ -97,7 +98,7 @@ def draw(results: Results, file: Path) -> None:
     ]
     if earlier:
         axes.scatter(
-            *zip(*earlier, strict=True), marker="D", s=18, color=plots.RED, zorder=3, label="the earlier build"
+            *zip(*earlier, strict=True), marker="D", s=18, color=saved_plots.RED, zorder=3, label="the earlier build"
         )
     axes.axvline(1, color="black", linewidth=0.9, linestyle="--", label="the peer")
     axes.set_yticks(range(len(rows)), [f"{job.title.replace('`', '')}, {job.model.title}" for job, _ in rows])
@@ -107,7 +108,7 @@ def draw(results: Results, file: Path) -> None:
     figure.suptitle("dspark's speedup over the fastest peer of each job", weight="bold")
     caption = f"{describe_run(results)} Whiskers are standard errors."
     figure.supxlabel(textwrap.fill(caption, _CAPTION_CHARACTERS), size=8.5)
-    plots.save(figure, file)
+    saved_plots.save(figure, file)
 
 
 def fill_page(page: Path, results: Results, picture: Path) -> str:

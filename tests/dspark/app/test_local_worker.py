@@ -24,6 +24,7 @@ from dspark_workers.activity import TO_PARENT
 from tests.conftest import TinyPair, worker_arguments
 from tests.support.process_status import process_state
 from tests.support.processes import wait_until
+from tests.support.servers import one_local_worker
 
 PYTHON = sys.executable
 
@@ -248,7 +249,7 @@ def test_copying_is_passed_to_the_worker(monkeypatch: pytest.MonkeyPatch, tiny_p
 
     monkeypatch.setattr(local_worker, "LocalWorker", Recorded)
     machine = ModelOptions(str(tiny_pair.target), "cpu", "fp32", 1, 2, 128)
-    with standalone.one_local_worker(machine, tiny_pair.speculative(), restart=False, log=lambda text: None, copy=copy):
+    with one_local_worker(machine, tiny_pair.speculative(), restart=False, log=lambda text: None, copy=copy):
         pass
     assert ("--no-copy" in started[0]) is not copy
 

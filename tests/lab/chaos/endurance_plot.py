@@ -8,6 +8,7 @@ from typing import Any
 
 from dspark.process.output import plots
 from dspark.soak.acceptance import acceptance
+from tests.lab import saved_plots
 from tests.lab.chaos import process_names
 from tests.lab.chaos.endurance import sum_calm_drafts, usual_count, warm_up_s
 from tests.lab.chaos.timeline import Held, Moment, Timeline
@@ -16,9 +17,9 @@ POINTS = 120
 ACCEPTANCE_POINTS = 24
 """Acceptance needs hundreds of proposals for a point."""
 _COLOURS = {
-    process_names.ENDPOINT: plots.BLUE,
-    "worker 0": plots.RED,
-    process_names.JOINED_MACHINE: plots.RED,
+    process_names.ENDPOINT: saved_plots.BLUE,
+    "worker 0": saved_plots.RED,
+    process_names.JOINED_MACHINE: saved_plots.RED,
     process_names.JOINED_WORKER: "#fb8f44",
     process_names.IMAGE_ENCODER: "#1a7f37",
     process_names.IMAGE_DECODER: "#8250df",
@@ -80,7 +81,7 @@ def _draw_processes(axes: Any, timeline: Timeline, summarise: Summary) -> None:
 def _draw_folder(axes: Any, timeline: Timeline) -> None:
     parts = _split(timeline.moments, timeline.seconds / POINTS)
     peaks_mib = [max(moment.prefix_folder_bytes or 0 for moment in part) / 2**20 for part in parts]
-    axes.plot([_middle_minute(part[0], part[-1]) for part in parts], peaks_mib, color=plots.BLUE)
+    axes.plot([_middle_minute(part[0], part[-1]) for part in parts], peaks_mib, color=saved_plots.BLUE)
 
 
 def _draw_acceptance(axes: Any, timeline: Timeline) -> None:
@@ -91,7 +92,7 @@ def _draw_acceptance(axes: Any, timeline: Timeline) -> None:
     totals = dict(zip((moment.at_s for moment in timeline.moments), sum_calm_drafts(timeline.moments), strict=False))
     shares = [acceptance(totals[start.at_s], totals[end.at_s]) for start, end in pairwise(boundaries)]
     middles = [_middle_minute(start, end) for start, end in pairwise(boundaries)]
-    axes.plot(middles, [math.nan if one is None else 100 * one for one in shares], ".-", color=plots.BLUE)
+    axes.plot(middles, [math.nan if one is None else 100 * one for one in shares], ".-", color=saved_plots.BLUE)
 
 
 def _split(moments: Sequence[Moment], length_s: float) -> list[list[Moment]]:

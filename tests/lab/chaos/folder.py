@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Any
 
 from dspark.errors import UserError
-from dspark.process.output import plots
+from tests.lab import saved_plots
 from tests.lab.chaos.endurance import check_endurance
 from tests.lab.chaos.endurance_plot import draw
 from tests.lab.chaos.timeline import read_timeline
@@ -38,4 +38,4 @@ def judge_again(folder: Path) -> dict[str, Any]:
 
 def plot(folder: Path, file: Path) -> None:
     """Plot the folder's samples into `file`, which needs matplotlib. Raises UserError."""
-    plots.save(draw(read_timeline(folder / HISTORY)), file)
+    saved_plots.save(draw(read_timeline(folder / HISTORY)), file)

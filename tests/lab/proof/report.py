@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from dspark.process.output import plots, tables
+from tests.lab import saved_plots
 from tests.lab.proof.verdicts import ALPHA, Proof
 
 MARKDOWN = "losslessness.md"
@@ -162,16 +163,25 @@ def _plot_p_values(axes: Any, p_values: list[float]) -> None:
     """Ordered p-values against the uniform distribution that they have when everything is exact."""
     count = len(p_values)
     axes.plot([0, 1], [0, 1], color=plots.GREY, linewidth=1)
-    axes.plot([(rank + 0.5) / count for rank in range(count)], sorted(p_values), "o", color=plots.BLUE, markersize=4)
+    axes.plot(
+        [(rank + 0.5) / count for rank in range(count)], sorted(p_values), "o", color=saved_plots.BLUE, markersize=4
+    )
     axes.set(title="p-values of all tests", xlabel="expected quantile", ylabel="p-value", xlim=(0, 1), ylim=(0, 1))
 
 
 def _plot_rates(axes: Any, proof: Proof) -> None:
     places = [rate.place for rate in proof.rates]
     spread = [2 * (r.expected * (1 - r.expected) / r.drafts) ** 0.5 for r in proof.rates]
-    axes.errorbar(places, [rate.seen for rate in proof.rates], yerr=spread, fmt="o", color=plots.BLUE, label="accepted")
+    axes.errorbar(
+        places, [rate.seen for rate in proof.rates], yerr=spread, fmt="o", color=saved_plots.BLUE, label="accepted"
+    )
     axes.plot(
-        places, [rate.expected for rate in proof.rates], "_", color=plots.RED, markersize=18, label="sum min(p, q)"
+        places,
+        [rate.expected for rate in proof.rates],
+        "_",
+        color=saved_plots.RED,
+        markersize=18,
+        label="sum min(p, q)",
     )
     axes.set(title="acceptance by place in the round", xlabel="draft", xticks=places, ylim=(0, 1))
     axes.legend()

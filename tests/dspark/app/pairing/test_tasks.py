@@ -38,6 +38,7 @@ from tests.dspark.hub.local_hub import hub  # noqa: F401 (a fixture)
 from tests.dspark.models.hybrid_files import write_gguf
 from tests.support import rotated_models
 from tests.support.processes import wait_until
+from tests.support.servers import build_spark
 from tests.support.settings import worker_settings
 
 pytestmark = pytest.mark.system
@@ -250,9 +251,7 @@ def test_a_real_worker_answers_over_the_link_and_outlasts_the_hosts_restart(
         two.wait_for_phase("ready")
         address = two.host.endpoint_for(two.host.guests[0].key, DRAFTS)
         speculative = json.dumps({"model": str(packed_pair.drafter)})
-        engine = standalone.build_spark(
-            replace(OPTIONS, target=str(packed_pair.target)), speculative, address, 2000
-        ).engine
+        engine = build_spark(replace(OPTIONS, target=str(packed_pair.target)), speculative, address, 2000).engine
         engine.start()
         try:
             assert engine.link.wait_up(60)

@@ -17,7 +17,6 @@ import pytest
 
 from dspark.app.router import loss_guard
 from dspark.app.router.fleet import RouterTiming
-from dspark.app.serving import standalone
 from dspark.models.text import chat_template
 from dspark.startup.settings import ModelOptions
 from dspark_spark.engine.api import EngineUnavailableError
@@ -30,6 +29,7 @@ from tests.dspark.app.router.fleet import die
 from tests.dspark.app.router.routers import SECRET, router_in_thread
 from tests.spark.http.conftest import serve_in_thread
 from tests.support.processes import wait_until
+from tests.support.servers import build_spark
 from tests.support.settings import endpoint_settings
 
 pytestmark = pytest.mark.system
@@ -184,7 +184,7 @@ class Rig:
 
 def start_spark(packed_pair, stack, max_context):
     options = ModelOptions(str(packed_pair.target), "cpu", "fp32", 1, 4, max_context)
-    spark = standalone.build_spark(options, '{"method": "ngram"}', None, 60_000)
+    spark = build_spark(options, '{"method": "ngram"}', None, 60_000)
     spark.engine.start()
     stack.callback(spark.engine.stop)
     return spark
