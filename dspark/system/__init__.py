@@ -35,7 +35,6 @@ from dspark.system.processes import (
     OUT_OF_TIME,
     Subprocess,
     ThreadProbe,
-    clock_resolution_s,
     describe_crash,
     disable_crash_reports,
     find_interpreter,

@@ -77,11 +77,6 @@ def prepare_process() -> None:
             threading.Thread(target=_raise_sigterm_on_event, args=(event_name,), name="dspark-end", daemon=True).start()
 
 
-def clock_resolution_s() -> float:
-    """Return the resolution of `time.monotonic`, which times decode steps and which `prepare_process` may replace."""
-    return time.get_clock_info("perf_counter" if time.monotonic is time.perf_counter else "monotonic").resolution
-
-
 class Subprocess(subprocess.Popen[Any]):
     """A child process that Ctrl-C in the terminal does not reach, and to which `terminate` delivers SIGTERM.
 

@@ -11,6 +11,8 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
 
+import msgspec
+
 from dspark.app.chat.attachments import AttachedImage, TextFile
 from dspark.app.chat.history import ChatHistory
 from dspark.errors import UserError
@@ -64,8 +66,6 @@ def encode(record: ChatFileRecord) -> bytes:
 
 def decode(content: bytes, path: Path) -> ChatFileRecord:
     """Return the record in a file of any release. Raises UserError, which names `path`."""
-    import msgspec  # a chat that resumes nothing need not wait for it
-
     try:
         fields = msgspec.convert(_parse_json(content), dict)
         version = msgspec.convert(fields["version"], int)
@@ -82,8 +82,6 @@ def decode(content: bytes, path: Path) -> ChatFileRecord:
 
 
 def _parse_json(content: bytes) -> Any:
-    import msgspec
-
     try:
         # A file of format 1 can have hundreds of MiB, which `json` would first copy into a string of 1 to 4 times that.
         return msgspec.json.decode(content)

@@ -10,13 +10,14 @@ import os
 import platform
 import shutil
 import sys
+import time
 from collections.abc import Mapping
 from copy import replace
 from dataclasses import asdict, dataclass, field
 
 import psutil
 
-from dspark import __version__, native, system
+from dspark import __version__, native
 from dspark.app.doctor import check_process, checks
 from dspark.app.instances import registry
 from dspark.app.serving import cores, ports
@@ -85,7 +86,7 @@ def examine(device: str = "cpu", engine: str = AUTO) -> MachineDiagnosis:
         "native_bf16": cores.fast_bf16(),
         "row_kernels": str(native.choice()),
         "c_compiler": shutil.which("cc") or shutil.which("gcc") or "none",
-        "clock_resolution_ns": round(system.clock_resolution_s() * 1e9),
+        "clock_resolution_ns": round(time.get_clock_info("monotonic").resolution * 1e9),
     }
     _check_packages(report)
     if report.usable:

@@ -10,7 +10,6 @@ losses. `spark` is the loaded server, and `spark.engine` is its scheduler with t
   until a new engine has loaded. This also happens if the first recovery exceeds the load deadline or the `LossLimit`.
 """
 
-import logging
 import math
 import threading
 import time
@@ -37,8 +36,6 @@ if TYPE_CHECKING:
     from dspark_spark.build import LoadedVerifier
     from dspark_spark.engine.cache.hand_over import HandOverLimits
     from dspark_spark.stages.pipeline import Pipeline
-
-logger = logging.getLogger(__name__)
 
 RETRY_INTERVAL_S = 15.0
 """The pause after a load that has failed on another machine, which is expensive for both."""

@@ -46,8 +46,7 @@ class Child:
         on_log: gets each line of standard error.
         on_message: gets each message of the link except heartbeats, after this object has updated its state.
         on_end: is called once the child has exited and its output has been read, and before any wait for it returns.
-        has_link: whether the command is a dspark that sends heartbeats. Another program is not watched for a freeze,
-            unless the owner sets `expects_heartbeats`, and calls `note_answer` for it.
+        has_link: whether the command is a dspark that sends heartbeats. Another program is not watched for a freeze.
         load_deadline_s: the time after which a child that is not ready is killed.
         options: the options of `system.Subprocess`.
     """
@@ -68,7 +67,7 @@ class Child:
         self.on_log = on_log or (lambda line: None)
         self.on_message = on_message
         self.on_end = on_end
-        self.expects_heartbeats = has_link
+        self._has_link = has_link
         self.ready_message: Message | None = None
         self.is_stopping = False
         """Whether the child has said that it takes no new requests."""
@@ -190,10 +189,6 @@ class Child:
             with suppress(psutil.Error):
                 descendant.kill()
 
-    def note_answer(self) -> None:
-        """Note that a child without a link has answered its owner, which shows that it is ready and not frozen."""
-        self._receive({"event": ChildEvent.READY})
-
     def _receive(self, message: Message) -> None:
         self._message_count += 1
         event = message["event"]
@@ -237,10 +232,10 @@ class Child:
             is_ready = self.ready_message is not None
             # An import or a load may hold the GIL and delay heartbeats. So CPU time then counts as progress too.
             is_loading = self._is_loading or not is_ready
-            if is_loading and self.expects_heartbeats and silence_timer.duration_s > progress.MAX_TICK_S:
+            if is_loading and self._has_link and silence_timer.duration_s > progress.MAX_TICK_S:
                 cpu_s = _measure_cpu_s(self.pid)
             # While `on_message` blocks, as on a full log, heartbeats wait unread in the pipe. That is no freeze.
-            can_see_heartbeats = self.expects_heartbeats and not self._is_in_on_message
+            can_see_heartbeats = self._has_link and not self._is_in_on_message
             silence_timer.sample(now_s, (self._message_count, cpu_s) if can_see_heartbeats else now_s)
             load_timer.sample(now_s, progress=None)
             if silence_timer.duration_s > self.progress_deadline_s:
