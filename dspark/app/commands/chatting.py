@@ -359,9 +359,7 @@ def _read_access(
     if not api_key and instance.record.has_key_from_variable:
         api_key = read_key_variable_to_send()
     if not (api_key or api_key_file) and instance.record.api_key_file:
-        recorded_file = Path(instance.record.api_key_file)
-        # Release 0.6.0 also recorded /dev/stdin, which here holds the question.
-        api_key_file = None if settings_files.is_transient(recorded_file) else recorded_file
+        api_key_file = Path(instance.record.api_key_file)
     return children.ServerAccess(instance.record.url, key_to_send(api_key_file) if api_key_file else api_key)
 
 

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 from dspark.app.launcher.advising import list_serving
 from dspark.app.launcher.cluster import SPARK, ClusterSpec
 from dspark.app.launcher.replica_runner import ClusterContext, ReplicaRunner, start_together
-from dspark.app.serving.common_kv import KvSettings, ReplicaKvAdvice, find_common, takes_advice
+from dspark.app.serving.common_kv import KvSettings, ReplicaKvAdvice, find_common
 
 if TYPE_CHECKING:
     from dspark.app.launcher.changes import ClusterChanges
@@ -117,7 +117,7 @@ def warn_without_launcher(cluster: ClusterSpec) -> list[str]:
 def _would_adopt(runner: ReplicaRunner, common: KvSettings) -> bool:
     """Return whether a restart with `common` as advice would shorten a replica's context or quantise its KV cache."""
     settings = KvSettings.of(runner.engine)
-    if settings is None or not takes_advice(runner.engine):
+    if settings is None:
         return False
     service = runner.replica.service
     if settings.context_tokens > common.context_tokens and not service.max_context:

@@ -76,11 +76,6 @@ def find_common(all_facts: Iterable[Mapping[str, Any]]) -> KvSettings | None:
     )
 
 
-def takes_advice(facts: Mapping[str, Any]) -> bool:
-    """Return whether a replica's release of dspark reads `VARIABLE`. Exactly those releases report `TEMPLATE_FACT`."""
-    return TEMPLATE_FACT in facts
-
-
 @dataclass(frozen=True, slots=True)
 class ReplicaKvAdvice:
     """What a starting replica is told of the other replicas of its endpoint.
