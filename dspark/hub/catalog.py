@@ -5,13 +5,13 @@ from functools import cache
 from pathlib import Path
 from typing import Any, Literal
 
-from msgspec import Struct
+from msgspec import Struct, convert
 
 TESTED_ALTERNATIVE = "The tested choice is `dspark run HuggingFaceTB/SmolLM2-1.7B-Instruct` (3.4 GB)."
 """The sentence that follows the recommendation of a model whose published files dspark has never run."""
 
 
-class PublishedDrafter(Struct, frozen=True, kw_only=True):
+class PublishedDrafter(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """A drafter that was trained for a model of the catalog, and is published in another repository."""
 
     name: str
@@ -20,7 +20,7 @@ class PublishedDrafter(Struct, frozen=True, kw_only=True):
     download_bytes: int
 
 
-class CatalogModel(Struct, frozen=True, kw_only=True):
+class CatalogModel(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """One entry of `catalog.toml`."""
 
     name: str
@@ -55,10 +55,4 @@ class CatalogModel(Struct, frozen=True, kw_only=True):
 def read() -> tuple[CatalogModel, ...]:
     """Return the models of `catalog.toml`, in the file's order."""
     entries = tomllib.loads(Path(__file__).with_suffix(".toml").read_text("utf-8"))["model"]
-    return tuple(map(_read_entry, entries))
-
-
-def _read_entry(entry: dict[str, Any]) -> CatalogModel:
-    if "drafter" in entry:
-        entry["drafter"] = PublishedDrafter(**entry["drafter"])
-    return CatalogModel(**entry)
+    return convert(entries, tuple[CatalogModel, ...])

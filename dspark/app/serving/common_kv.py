@@ -21,6 +21,8 @@ from dataclasses import asdict, dataclass
 from http.client import HTTPException
 from typing import TYPE_CHECKING, Any
 
+import msgspec
+
 from dspark.app.console import say
 from dspark.errors import UserError
 from dspark.process import http_client
@@ -106,14 +108,8 @@ class ReplicaKvAdvice:
     def read(cls, environment: Mapping[str, str] = os.environ) -> ReplicaKvAdvice:
         """Return the advice in this process's environment. Raises UserError."""
         try:
-            fields = json.loads(environment.get(VARIABLE) or "{}")
-            settings_fields = fields.get("settings")
-            settings = None
-            if settings_fields:
-                settings = KvSettings(int(settings_fields["context_tokens"]), bool(settings_fields["is_int8"]))
-            peer_urls = tuple(fields.get("peer_urls", ()))
-            return cls(settings, fields.get("binding_for"), peer_urls, int(fields.get("predecessor_ram_bytes", 0)))
-        except ValueError, TypeError, KeyError, AttributeError:
+            return msgspec.json.decode(environment.get(VARIABLE) or "{}", type=cls)
+        except ValueError:
             raise UserError(f"{VARIABLE} is not as the launcher sets it: remove it from the environment") from None
 
     def as_variables(self) -> dict[str, str]:

@@ -3,8 +3,6 @@
 An established connection keeps working, so an expired certificate would only be noticed at the next reconnect.
 """
 
-import base64
-import re
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
@@ -20,44 +18,23 @@ ALARM = "certificate_ending"
 WARNING_PERIOD = timedelta(days=30)
 CHECK_INTERVAL_S = 60.0
 
-_PEM = re.compile(rb"-----BEGIN CERTIFICATE-----(.*?)-----END", re.S)
-# Two tags of ASN.1, in whose DER encoding a certificate is stored.
-_SEQUENCE = 0x30
-_UTC_TIME = 0x17
-
 
 def not_after(der: bytes) -> datetime:
     """Return when a certificate expires. The ssl module tells that only for peers and authorities."""
-    _, certificate = _elements(der)[0]
-    _, signed_fields = _elements(certificate)[0]
-    _algorithm, _issuer, validity, *_ = (body for tag, body in _elements(signed_fields) if tag == _SEQUENCE)
-    tag, text = _elements(validity)[1]  # validity is (notBefore, notAfter)
-    century = ""
-    if tag == _UTC_TIME:  # it has a two-digit year, which RFC 5280 puts between 1950 and 2049
-        century = "19" if text >= b"50" else "20"
-    return datetime.strptime(century + text.decode(), "%Y%m%d%H%M%S%z")
+    from cryptography import x509
 
-
-def _elements(der: bytes) -> list[tuple[int, bytes]]:
-    """Return the tag and the body of each of several consecutive DER elements."""
-    elements = []
-    while der:
-        tag, size = der[:2]
-        start = 2
-        if size & 0x80:  # the long form: the low bits count the bytes of the length
-            start += size & 0x7F
-            size = int.from_bytes(der[2:start])
-        elements.append((tag, der[start : start + size]))
-        der = der[start + size :]
-    return elements
+    return x509.load_der_x509_certificate(der).not_valid_after_utc
 
 
 def earliest_expiry(files: TlsFiles) -> tuple[datetime, Path] | None:
     """Return the earliest expiry among this side's certificates and authorities, and the file that has it."""
+    from cryptography import x509
+
     expiries: list[tuple[datetime, Path]] = []
     for path in (files.certificate, files.ca):
-        with suppress(OSError, ValueError, IndexError):  # the transport reports files that cannot be used
-            expiries += [(not_after(base64.b64decode(body)), path) for body in _PEM.findall(path.read_bytes())]
+        with suppress(OSError, ValueError):  # the transport reports files that cannot be used
+            certificates = x509.load_pem_x509_certificates(path.read_bytes())
+            expiries += [(certificate.not_valid_after_utc, path) for certificate in certificates]
     return min(expiries, default=None)
 
 
