@@ -130,7 +130,7 @@ def _announce(shares: list[ReplicaShare]) -> None:
 
 def choose_threads(deployment: Deployment) -> int:
     """Return the compute threads of each rank of a replica. A number that the user has given is not divided."""
-    threads = process_setup.resolve_runtime(deployment.model).threads
+    threads = process_setup.resolve_threads(deployment.model)
     if deployment.model.threads is not AUTO or "OMP_NUM_THREADS" in os.environ:
         return threads
     return max(1, threads // (deployment.replica_count * deployment.place.size))

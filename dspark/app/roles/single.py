@@ -111,7 +111,7 @@ class ServerStartup:
 
     def configure_process(self) -> None:
         """Set the thread counts. The ranks divide the cores. A worker gets all cores, since the ranks wait for it."""
-        self._worker_threads = process_setup.resolve_runtime(self.model).threads
+        self._worker_threads = process_setup.resolve_threads(self.model)
         self.rank_options = self.request.place.options_for_rank(self.model)
         process_setup.prepare(self.rank_options)
         http = self.endpoint.http

@@ -99,7 +99,7 @@ class EmbeddingServer:
         options = self._options
         for warning in model.list_warnings():
             say(f"warning: {warning}")
-        threads = process_setup.resolve_runtime(options).threads
+        threads = process_setup.resolve_threads(options)
         devices = " and ".join(gpu.name for gpu in model.gpus) or f"{threads} CPU thread{'' if threads == 1 else 's'}"
         name = self._located_model.name
         if model.is_cross_encoder:

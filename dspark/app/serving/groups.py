@@ -55,7 +55,7 @@ def _rank_process(
         secret = read_secret(link.secret_file) if link.secret_file else b""
     except TransportError as error:
         raise UserError(f"--secret-file {error}") from None
-    dtype = process_setup.resolve_runtime(options).dtype
+    dtype = process_setup.resolve_dtype(options)
     common_facts = {
         "dspark's version": __version__,
         "the role": command[0],

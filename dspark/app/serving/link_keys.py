@@ -45,34 +45,23 @@ def link_security(link: LinkOptions) -> Security:
     from dspark_proto.transports.security import read_secret
 
     check_key_sets(link)
-    secret_file = link.secret_file
-    curve_key_file = link.curve_secret_key
-    peer_keys_file = link.curve_clients or link.curve_server_key
-    ca = link.tls_ca
-    certificate = link.tls_certificate
-    tls_key_file = link.tls_key
-    if secret_file:
-        _check_readable("--secret-file", read_secret, secret_file)
-    if curve_key_file and peer_keys_file:
+    if link.secret_file:
+        _check_readable("--secret-file", read_secret, link.secret_file)
+    curve = None
+    if link.curve_secret_key and (peer_keys_file := link.curve_clients or link.curve_server_key):
         from dspark_proto.transports.curve import read_public_keys, read_secret_key
 
-        _check_readable("--curve-secret-key", read_secret_key, curve_key_file)
-        _check_readable(
-            "--curve-clients" if link.curve_clients else "--curve-server-key", read_public_keys, peer_keys_file
-        )
+        _check_readable("--curve-secret-key", read_secret_key, link.curve_secret_key)
+        peer_option = "--curve-clients" if link.curve_clients else "--curve-server-key"
+        _check_readable(peer_option, read_public_keys, peer_keys_file)
         if not link.curve_clients and (count := len(read_public_keys(peer_keys_file))) > 1:
-            raise UserError(
-                f"--curve-server-key {peer_keys_file}: holds {count} keys: give the worker's public key alone"
-            )
-    tls = TlsFiles(ca, certificate, tls_key_file) if ca and certificate and tls_key_file else None
-    if tls:
+            raise UserError(f"{peer_option} {peer_keys_file}: holds {count} keys: give the worker's public key alone")
+        curve = CurveFiles(link.curve_secret_key, peer_keys_file)
+    tls = None
+    if link.tls_ca and link.tls_certificate and link.tls_key:
+        tls = TlsFiles(link.tls_ca, link.tls_certificate, link.tls_key)
         _check_tls(tls)
-    return Security(
-        psk_file=secret_file,
-        curve=CurveFiles(curve_key_file, peer_keys_file) if curve_key_file and peer_keys_file else None,
-        tls=tls,
-        private_network=link.private_network,
-    )
+    return Security(psk_file=link.secret_file, curve=curve, tls=tls, private_network=link.private_network)
 
 
 def _check_tls(files: TlsFiles) -> None:

@@ -7,8 +7,6 @@ packed (dspark's CPU kernels), torch or llama.cpp. `given_or` replaces `AUTO`, a
 import logging
 from copy import replace
 
-from msgspec import Struct
-
 from dspark.app.options import llama_options
 from dspark.app.serving import cores
 from dspark.models.engines import register
@@ -20,28 +18,22 @@ from dspark.startup.settings import ModelOptions
 logger = logging.getLogger(__name__)
 
 
-class ProcessRuntime(Struct, frozen=True):
-    """The resolved dtype and thread count of a process."""
-
-    dtype: str
-    threads: int
+def resolve_dtype(options: ModelOptions) -> str:
+    """Return the requested dtype, or else the dtype that suits this machine."""
+    return cores.choose_dtype(options.dtype, options.device, options.engine)
 
 
-def resolve_runtime(options: ModelOptions) -> ProcessRuntime:
-    """Return the requested dtype and threads, or those that suit this machine."""
-    return ProcessRuntime(
-        dtype=cores.choose_dtype(options.dtype, options.device, options.engine),
-        threads=cores.choose(given_or(options.threads, None)).threads,
-    )
+def resolve_threads(options: ModelOptions) -> int:
+    """Return the requested number of threads, or else the number that suits this machine."""
+    return cores.choose(given_or(options.threads, None)).threads
 
 
 def pin_runtime(options: ModelOptions) -> ModelOptions:
     """Return options that make a child process use this process's dtype and threads."""
-    runtime = resolve_runtime(options)
-    return replace(options, dtype=runtime.dtype, threads=runtime.threads)
+    return replace(options, dtype=resolve_dtype(options), threads=resolve_threads(options))
 
 
-def prepare(options: ModelOptions) -> ProcessRuntime:
+def prepare(options: ModelOptions) -> None:
     """Configure this process's threads and allocator. Call it before torch is imported.
 
     Raises UserError for options that no engine accepts together, so that they are refused before any download.
@@ -51,17 +43,15 @@ def prepare(options: ModelOptions) -> ProcessRuntime:
     slow_reason = step_library.why_slow() if options.device == "cpu" else None
     if slow_reason:
         logger.warning(slow_reason)
-    return resolve_runtime(options)
 
 
 def engine_options(options: ModelOptions) -> ModelEngineOptions:
     """Return the options by which a model engine is chosen and configured."""
-    runtime = resolve_runtime(options)
     return ModelEngineOptions(
         engine=options.engine,
         device=options.device,
-        dtype=runtime.dtype,
-        threads=runtime.threads,
+        dtype=resolve_dtype(options),
+        threads=resolve_threads(options),
         may_use_efficiency_cores=cores.may_use_efficiency_cores(),
         allows_zero_weights=options.allow_zero_weights,
         quantization=options.quantization,

@@ -25,8 +25,9 @@ from dspark import system
 from dspark.app.serving import ports
 from dspark.app.serving.endpoints import BoundEndpoint
 from dspark.app.serving.loss_limit import LossLimit
-from dspark.app.serving.verifier_setup import VerifierRunner, free_unloaded_model
+from dspark.app.serving.verifier_setup import VerifierRunner
 from dspark.errors import GroupBrokenError, UserError
+from dspark.process.memory import garbage
 from dspark.startup.cache_limits import CacheLimits
 from dspark_spark.http.placeholder import PlaceholderServer
 
@@ -139,7 +140,7 @@ class SplitServer:
                     raise
             finally:
                 self._spark = None
-            free_unloaded_model()
+            garbage.collect_all()
             self._source.release()
             system.trim_heap()  # a model that loads again would not fit into the holes of glibc's heap
             time.sleep(pause_s)
@@ -231,7 +232,7 @@ class SplitServer:
                 if self._has_given_up or has_unsplit_load_failed:
                     raise
                 self._source.report_retry(str(error))
-            free_unloaded_model()
+            garbage.collect_all()
         self._has_given_up = True
         raise GroupBrokenError("its parts have failed too often")
 

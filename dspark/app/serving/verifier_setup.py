@@ -4,7 +4,6 @@ In code it is also called *Spark*. There are two kinds of engine: `spark.engine`
 `pair.engine` is the backend that computes the model, such as the *packed* engine, dspark's CPU kernels.
 """
 
-import gc
 import math
 import threading
 import time
@@ -258,7 +257,7 @@ def load_spark(pair: ModelPair, settings: SparkSettings) -> LoadedVerifier:
             raise
         reason = f"the {pair.in_process.graph.drafter_type.value} does not load beside the target ({error})"
 
-    free_unloaded_model()
+    garbage.collect_all()
     if choose_drafter_fallback(settings.has_remote_workers) is DrafterFallback.REMOTE_ONLY:
         say(f"warning: only other machines will draft, because {reason}")
     else:
@@ -269,9 +268,3 @@ def load_spark(pair: ModelPair, settings: SparkSettings) -> LoadedVerifier:
         return build(pair, replace(settings, local_drafter=None))
     finally:
         pair.engine.options = engine_options  # a load after a lost RPC server tries the drafter again
-
-
-def free_unloaded_model() -> None:
-    """Free a model's weights before it is loaded again. Finalizers keep them alive through the first collections."""
-    for _ in range(3):
-        gc.collect()

@@ -1,7 +1,7 @@
 """Declares the options of `serve`, `spark`, `worker` and `join`: one field each, with its type, help and default.
 
 These classes hold what the user has requested. A size that is left to dspark is `AUTO`, and what dspark then chooses
-is a `ProcessRuntime` or a `ResolvedModel` of `dspark.app.serving`.
+is a `ResolvedModel` of `dspark.app.serving`.
 
 A new field appears on the command line, in `--help` and in `--config` files by itself (see `binding` in
 `dspark.app.options`). The memory planner, the verifier and the worker hold these classes, and read the field there.

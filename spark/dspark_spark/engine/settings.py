@@ -2,7 +2,6 @@
 
 from msgspec import Struct
 
-from dspark.errors import UserError
 from dspark.models.saved import TRANSFER_BLOCK
 from dspark.startup.cache_limits import NO_LIMITS, CacheLimits
 from dspark_spark.engine.image_embeddings import EMBEDDING_BUDGET_BYTES
@@ -33,10 +32,3 @@ class EngineSettings(Struct, frozen=True):
     """The time for such copies between two steps, as a share of a forward pass. One piece is always allowed."""
     embedding_budget_bytes: int = EMBEDDING_BUDGET_BYTES
     """The memory for the embeddings of images."""
-
-    def __post_init__(self) -> None:
-        if self.kv_cache_tokens is not None and self.kv_cache_tokens < self.max_context:
-            raise UserError(
-                f"--kv-cache-tokens {self.kv_cache_tokens} cannot hold one request of full length: "
-                f"give at least {self.max_context}, or a smaller --max-context"
-            )

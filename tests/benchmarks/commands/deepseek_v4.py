@@ -34,7 +34,7 @@ def bench_deepseek_v4(
         full_size_v4.write(directory, tiny if small else whole, progress)
     typer.echo(
         step.shown(
-            deepseek_v4.run(directory, rounds, process_setup.resolve_runtime(machine).threads, progress),
+            deepseek_v4.run(directory, rounds, process_setup.resolve_threads(machine), progress),
             as_json=as_json,
         )
     )

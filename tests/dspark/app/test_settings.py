@@ -15,7 +15,7 @@ import typer
 
 from dspark.app import cli
 from dspark.app.options import binding
-from dspark.app.serving import endpoints, process_setup, standalone, verifier_setup, worker_setup
+from dspark.app.serving import endpoints, model_setup, process_setup, standalone, verifier_setup, worker_setup
 from dspark.errors import UserError
 from dspark.startup.request import AUTO
 from dspark.startup.settings import (
@@ -116,6 +116,11 @@ def test_only_a_size_that_is_left_open_is_auto(words, expected):
     app.command()(binding.command(run))
     app(words.split(), standalone_mode=False)
     assert seen == [expected]
+
+
+def test_a_kv_cache_for_less_than_one_request_is_refused():
+    with pytest.raises(UserError, match=r"--kv-cache-tokens 100 .* at least 2048"):
+        model_setup.describe(ModelOptions(kv_cache_tokens=100, max_context=2048))
 
 
 def test_a_field_that_is_named_by_a_stale_string_is_refused():

@@ -39,7 +39,8 @@ def child(program):
 
 def test_the_clock_is_fine_and_a_pipe_takes_every_script():
     program = (
-        "print(len({time.monotonic_ns() for _ in range(1000)}) > 100, time.get_clock_info('monotonic').resolution <= 1e-6)\n"
+        "resolution_s = time.get_clock_info('monotonic').resolution\n"
+        "print(len({time.monotonic_ns() for _ in range(1000)}) > 100, resolution_s <= 1e-6)\n"
         "print('\\u6a21\\u578b \\u0416')"
     )
     environment = {name: value for name, value in os.environ.items() if name != "PYTHONUTF8"}

@@ -6,9 +6,7 @@ from copy import replace
 
 import pytest
 
-from dspark.errors import UserError
 from dspark_spark.engine.sequence import Sequence
-from dspark_spark.engine.settings import EngineSettings
 from tests.support.rig import LENGTH, build_rig, plain_settings
 
 pytestmark = pytest.mark.system
@@ -184,11 +182,6 @@ def test_under_memory_pressure_the_youngest_waits_once(packed):
     assert rig.total("num_preemptions_total") == 1
     assert young.ids == rig.answer(text(2, 40), max_tokens=50, speculate=False).ids
     assert cached(rig, text(1, 40) + old.ids) == 32
-
-
-def test_a_memory_for_less_than_one_request_is_refused():
-    with pytest.raises(UserError, match=r"--kv-cache-tokens 100 .* at least 2048"):
-        EngineSettings(kv_cache_tokens=100)
 
 
 @pytest.mark.expensive_except("2-200-0")

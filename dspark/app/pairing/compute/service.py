@@ -57,7 +57,7 @@ class ComputeService:
     ) -> None:
         systems.need_posix("--compute")
         PackedEngine.check_machine()
-        self._threads = process_setup.resolve_runtime(options).threads
+        self._threads = process_setup.resolve_threads(options)
         self._cache = cache
         self._open_stream = open_stream
         self._get_host = get_host
