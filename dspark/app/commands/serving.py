@@ -224,7 +224,7 @@ def worker(
     if draft_quantization is not None:
         engine_options = replace(settings.engine_options, draft_quantization=draft_quantization)
         settings = replace(settings, engine_options=engine_options)
-    groups.run_worker(place, options, link, settings)
+    groups.run_worker(place, link, settings)
 
 
 def _needs_worker(target: DescribedTarget, speculative: str) -> bool:

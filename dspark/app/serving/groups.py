@@ -77,7 +77,7 @@ def _digest(config: object) -> str:
     return hashlib.sha256(repr(config).encode()).hexdigest()[:16]
 
 
-def run_worker(place: RankPlacement, options: ModelOptions, link: LinkOptions, settings: WorkerSettings) -> None:
+def run_worker(place: RankPlacement, link: LinkOptions, settings: WorkerSettings) -> None:
     """Run a worker, or one rank of a sharded worker, until it is stopped. Raises GroupBrokenError."""
     if place.size == 1:
         worker_setup.serve_drafts(settings)
@@ -98,6 +98,7 @@ def run_worker(place: RankPlacement, options: ModelOptions, link: LinkOptions, s
     drafter_sizes = drafter_kind.sizes(drafter_spec.location)
     identity = drafter_spec.compatibility(source, tokenizer_hash(source.tokenizer()))
     check_ranks(drafter_sizes, place.size)
+    options = settings.model
 
     if options.max_context is AUTO:
         # Ranks that are started separately must choose the same context, so they plan from their total memory.
@@ -106,7 +107,7 @@ def run_worker(place: RankPlacement, options: ModelOptions, link: LinkOptions, s
             drafter_spec, load_settings, chooses_context=True, device_count=device_count, total=not place.owns_group
         )
         options = replace(options, max_context=plan.shape.max_context)
-        settings = replace(settings, model=replace(settings.model, max_context=plan.shape.max_context))
+        settings = replace(settings, model=options)
     drafter_digest = (
         drafter_spec.weights_digest(source.digest_whole_files) if isinstance(drafter_spec, CheckpointSpec) else None
     )

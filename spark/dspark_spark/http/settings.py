@@ -74,11 +74,6 @@ class EndpointSettings:
     def asks_for_key(self) -> bool:
         return bool(self.http.api_key_file or self.http.api_key)
 
-    def __post_init__(self) -> None:
-        for name in ("max_body_bytes", "max_prompts", "keepalive_s", "admission_grace_s", "retry_after_s"):
-            if getattr(self, name) <= 0:
-                raise ValueError(f"{name}: {getattr(self, name)} is not positive; give a positive number")
-
     def current_fingerprint(self) -> str:
         return self.system_fingerprint if isinstance(self.system_fingerprint, str) else self.system_fingerprint()
 

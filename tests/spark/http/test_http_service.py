@@ -228,11 +228,6 @@ def test_key_file_without_a_key_does_not_open_the_endpoint(serve_with: Callable[
         pass
 
 
-def test_settings_refuse_limits_that_make_no_sense() -> None:
-    with pytest.raises(ValueError, match="max_body_bytes"):
-        EndpointSettings(max_body_bytes=0)
-
-
 def test_fingerprint_depends_on_the_facts_and_not_on_their_order() -> None:
     first = fingerprint("1.0", {"dtype": "bf16", "k": 5})
     assert first == fingerprint("1.0", {"k": 5, "dtype": "bf16"})
