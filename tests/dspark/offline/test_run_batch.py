@@ -146,7 +146,7 @@ def test_a_file_that_is_no_output_stays_as_it_is(run, output, content):
 
 def test_the_reply_to_another_request_of_the_same_id_is_not_taken(run):
     run(make_line("a", prompt="one"))
-    with pytest.raises(UserError, match="custom_id 'a'.* another request than line 1"):
+    with pytest.raises(UserError, match=r"custom_id 'a'.* another request than line 1"):
         run(make_line("a", prompt="two"))
 
 
