@@ -146,7 +146,7 @@ def gather(listener: socket.socket, me: RankInfo, check: Callable[[], None] = la
             if time.monotonic() > give_up_at_s:
                 raise GroupBrokenError(
                     f"rank {', '.join(missing_ranks)} did not join within {me.deadline_s:g} s: "
-                    "compare --master-addr and --master-port on all nodes, or raise --join-deadline-s"
+                    "compare dspark's version, --master-addr and --master-port on all nodes, or raise --join-deadline-s"
                 )
             with suppress(TimeoutError, ConnectionError):
                 accepted, (host, *_) = listener.accept()
@@ -261,7 +261,8 @@ def join(address: str, port: int, me: RankInfo) -> Membership:
             if time.monotonic() > give_up_at_s:
                 raise GroupBrokenError(
                     f"no group formed at {address} port {port} within {me.deadline_s:g} s ({error}): "
-                    "start all ranks with the same --master-addr and --master-port, or raise --join-deadline-s"
+                    "start all ranks with the same release of dspark, --master-addr and --master-port, "
+                    "or raise --join-deadline-s"
                 ) from None
             time.sleep(_RETRY_S)
 

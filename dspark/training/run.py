@@ -261,13 +261,16 @@ class _TrainingRun:
 
     def _create_trainer(self, corpus: Corpus, steps: int) -> Trainer:
         options = self._options
-        self.say(f"starting from {origin(options, self._source.config)}")
         weights, draft_ids = _starting_point(options, self._source, self._config, corpus, self._initial)
         self.say(f"draft vocabulary {len(draft_ids)} covers {corpus.coverage(draft_ids):.2%} of the answer tokens")
         settings = TrainSettings(steps=steps, learning_rate=options.learning_rate, seed=options.seed)
         trainer = Trainer(
             self._config, weights, draft_ids, corpus, settings, options.output / "training", options.device
         )
+        if trainer.state.step:
+            self.say(f"resuming after step {trainer.state.step:,}")
+        else:
+            self.say(f"starting from {origin(options, self._source.config)}")
         if self._initial is not None and not trainer.state.log and not trainer.state.step:
             self.say(_held_out_line(trainer.log_figures({}), trainer))
         return trainer

@@ -146,7 +146,7 @@ def test_a_finished_run_repeats_only_its_output(finished: TrainOptions, monkeypa
 
 
 def test_an_interrupted_run_ends_where_a_whole_one_does(
-    finished: TrainOptions, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    finished: TrainOptions, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """Interrupted once while it writes and once while it trains; status 130 both times, the same drafter at the end."""
     options = replace(finished, output=tmp_path)
@@ -170,6 +170,8 @@ def test_an_interrupted_run_ends_where_a_whole_one_does(
         assert calls[stage] >= 3
         assert not (tmp_path / "checkpoint").exists()
     train(options)
+    said = "".join(capsys.readouterr())
+    assert (said.count("starting from"), said.count("resuming after step")) == (1, 1)
     weights = "checkpoint/model.safetensors"
     assert (tmp_path / weights).read_bytes() == (finished.output / weights).read_bytes()
 
