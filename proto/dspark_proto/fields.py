@@ -12,7 +12,7 @@ from collections.abc import Callable, Mapping
 from copy import replace
 from dataclasses import dataclass
 from enum import IntEnum
-from typing import Annotated, ClassVar, Self, cast, get_origin
+from typing import Annotated, ClassVar, Self, cast
 
 from .canonical import Value
 from .errors import LocalProtocolError
@@ -144,7 +144,7 @@ class Record:
     def __init_subclass__(cls) -> None:
         layout: list[Field] = []
         for name, annotation in get_annotations(cls).items():
-            if get_origin(annotation) is Annotated:
+            if hasattr(annotation, "__metadata__"):  # it is `Annotated`
                 layout.append(replace(annotation.__metadata__[0], name=name))
             elif isinstance(annotation, type) and issubclass(annotation, IntEnum):
                 layout.append(Choice(annotation, {int(member): member for member in annotation}, name=name))

@@ -153,7 +153,7 @@ class FileSection:
             for key, default in dataclasses.asdict(defaults).items()
         }
         self.finish()
-        return copy.replace(defaults, **values)
+        return type(defaults)(**values)
 
     def finish(
         self, other_valid_keys: Collection[str] = (), hint: Callable[[str], str | None] = lambda key: None

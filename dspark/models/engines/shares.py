@@ -14,7 +14,7 @@ Every expert is divided like a dense MLP, so that the ranks have equal work whic
 import math
 from collections.abc import Mapping, Sequence
 from copy import replace
-from typing import TYPE_CHECKING, Any, ClassVar, Protocol, runtime_checkable
+from typing import TYPE_CHECKING, Any, Protocol, Self, cast, runtime_checkable
 
 import numpy as np
 from gguf import GGMLQuantizationType as Kind
@@ -70,7 +70,7 @@ class Shareable(Protocol):
 class DrafterSizes(Shareable, Protocol):
     """The sizes of a DSpark or DFlash drafter, which has dense decoder layers and a separate LM head."""
 
-    __dataclass_fields__: ClassVar[dict[str, Any]]
+    def __replace__(self, /, **changes: Any) -> Self: ...
 
     @property
     def kv_heads(self) -> int: ...
@@ -264,7 +264,7 @@ class RankShare(Struct, frozen=True):
                 key_heads = len(self._key_heads(net))
                 value_heads = key_heads * net.value_heads // net.key_heads
                 local_sizes["delta_net"] = replace(net, key_heads=key_heads, value_heads=value_heads)
-        return replace(config, intermediate_size=len(self.mlp), **local_sizes)
+        return cast("Config", replace(config, intermediate_size=len(self.mlp), **local_sizes))
 
     def packed(self, stored: Mapping[str, StoredTensor]) -> dict[str, StoredTensor]:
         """Return this rank's part of every tensor for the packed pass. Raises ModelConfigError for too many ranks."""

@@ -230,7 +230,7 @@ def _with_new_descriptors(damaged: bytearray, examination: Examination, key: Key
         for descriptor, body in zip(descriptors_of(examination.message), bodies, strict=True)
     )
     # Every message is a dataclass.
-    repaired = replace(examination.message, bodies=descriptors)  # type: ignore[type-var]
+    repaired: Message = replace(examination.message, bodies=descriptors)  # type: ignore[arg-type]
     return bytearray(encode_frame(repaired, key, bodies))
 
 

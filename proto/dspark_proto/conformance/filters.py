@@ -142,7 +142,7 @@ def edit_fields(kind: type[Message], change: Callable[[FilteredPeer, Any], dict[
 
     def edit(peer: FilteredPeer, frame: Frame) -> bytes | None:
         changes = change(peer, frame.message)
-        return reencode(frame, replace(frame.message, **changes)) if changes else None  # type: ignore[type-var]
+        return reencode(frame, replace(frame.message, **changes)) if changes else None  # type: ignore[arg-type]
 
     return on_message(kind, edit)
 

@@ -210,7 +210,7 @@ def _repair_completion(change: Callable[[FilteredPeer, Frame], dict[str, Any]]) 
 
     def edit(peer: FilteredPeer, frame: Frame) -> bytes | None:
         changes = change(peer, frame)
-        return reencode(frame, replace(frame.message, **changes)) if changes else None  # type: ignore[type-var]
+        return reencode(frame, replace(frame.message, **changes)) if changes else None  # type: ignore[arg-type]
 
     def apply(peer: FilteredPeer, raw: bytes) -> list[bytes]:
         _remember_rows(peer, raw)
