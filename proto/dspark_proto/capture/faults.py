@@ -23,6 +23,7 @@ from ..buffers import aligned
 from ..checksums import body_checksum, crc32c
 from ..frame import descriptors_of, encode_frame
 from ..limits import PREFIX_BYTES, SLOT_NONE
+from ..messages import Message
 from ..prefix import Key
 from ..registry import MessageType
 from .checks import Examination
