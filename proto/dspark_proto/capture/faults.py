@@ -23,6 +23,7 @@ from ..buffers import aligned
 from ..checksums import body_checksum, crc32c
 from ..frame import descriptors_of, encode_frame
 from ..limits import PREFIX_BYTES, SLOT_NONE
+from ..messages import Message
 from ..prefix import Key
 from ..registry import MessageType
 from .checks import Examination
@@ -230,7 +231,7 @@ def _with_new_descriptors(damaged: bytearray, examination: Examination, key: Key
         for descriptor, body in zip(descriptors_of(examination.message), bodies, strict=True)
     )
     # Every message is a dataclass.
-    repaired = replace(examination.message, bodies=descriptors)  # type: ignore[type-var]
+    repaired: Message = replace(examination.message, bodies=descriptors)  # type: ignore[arg-type]
     return bytearray(encode_frame(repaired, key, bodies))
 
 
