@@ -133,7 +133,9 @@ def test_mistakes_name_file_line_and_field(config, content, message):
 def test_a_bare_model_is_the_target(config, monkeypatch):
     seen = []
     monkeypatch.setattr(process_setup, "prepare", lambda machine: machine)
-    monkeypatch.setattr("dspark.app.serving.groups.run_worker", lambda _place, machine, *_: seen.append(machine))
+    monkeypatch.setattr(
+        "dspark.app.serving.groups.run_worker", lambda _place, _link, settings: seen.append(settings.model)
+    )
     CliRunner().invoke(cli.app, ["worker", "org/name", config("target: other")], catch_exceptions=False)
     assert seen == [ModelOptions("org/name", n_gpu_layers=-1)]
     assert CliRunner().invoke(cli.app, ["worker", "org/name", "--target", "other"]).exit_code == 2

@@ -3,7 +3,6 @@
 The settings are built by keyword, so mypy finds a renamed field. These tests find a keyword that was left out.
 """
 
-import inspect
 import subprocess
 import sys
 from dataclasses import fields
@@ -34,9 +33,13 @@ from dspark_spark.engine.settings import EngineSettings
 from dspark_spark.requests.defaults import SamplingDefaults
 
 
+def list_fields(group):
+    return getattr(group, "__struct_fields__", None) or [field.name for field in fields(group)]
+
+
 def changed(group, **given):
     """Return the group with a distinct value in every field, whatever its type."""
-    return group(**{field.name: f"the {field.name}" for field in fields(group)} | given)
+    return group(**{name: f"the {name}" for name in list_fields(group)} | given)
 
 
 MODEL = changed(ModelOptions, threads=3, slots=5, max_context=100, kv_cache_tokens=200, max_num_batched_tokens=77)
@@ -50,7 +53,7 @@ def pair_with_chunk(tokens):
 
 
 def assert_arrived(settings, *groups):
-    names = set(inspect.signature(type(settings)).parameters)
+    names = list_fields(settings)
     for group in groups:
         expected = {field.name: str(getattr(group, field.name)) for field in fields(group) if field.name in names}
         assert expected

@@ -25,9 +25,7 @@ def undisturbed_process(monkeypatch, tmp_path):
 def workers(monkeypatch):
     """The place and the settings of each worker that a command would run."""
     started = []
-    monkeypatch.setattr(
-        groups, "run_worker", lambda place, options, secret, settings: started.append((place, settings))
-    )
+    monkeypatch.setattr(groups, "run_worker", lambda place, link, settings: started.append((place, settings)))
     return started
 
 
@@ -42,7 +40,7 @@ def test_a_worker_takes_the_default_of_serve_only_if_it_lacks_the_embedded_model
     dspark("worker", "embedded")
     dspark("worker", "--target", "embedded")
     dspark("worker")
-    assert [settings.target for _, settings in workers] == ["embedded"] * 3 + [default_pair.TARGET]
+    assert [settings.model.target for _, settings in workers] == ["embedded"] * 3 + [default_pair.TARGET]
 
 
 def test_a_worker_takes_the_address_of_its_drafter_as_serve_does(workers):
@@ -74,7 +72,9 @@ def test_a_tilde_that_no_shell_has_expanded_is_the_home(monkeypatch, tmp_path, w
     monkeypatch.setenv("HOME", str(tmp_path))
     (tmp_path / "worker.yaml").write_text("slots: 3")
     dspark("worker", "--config=~/worker.yaml", "--answers-folder=~/answers")
-    assert [(settings.slots, settings.answers_folder) for _, settings in workers] == [(3, tmp_path / "answers")]
+    assert [(settings.slots, settings.remembering.answers_folder) for _, settings in workers] == [
+        (3, tmp_path / "answers")
+    ]
 
 
 @pytest.mark.parametrize(

@@ -13,7 +13,7 @@ from dspark.drafters.blocks.stored_drafter import StoredDrafter
 from dspark.models.config import ModelConfigError
 from dspark.models.files.weight_digests import file_digest
 from dspark.random_models.tiny_pair import write_drafter
-from dspark.startup.settings import LinkOptions, ModelOptions, ParallelismOptions
+from dspark.startup.settings import LinkOptions, ParallelismOptions
 from dspark.startup.speculative import DEFAULT_DRAFTER
 from dspark.targets.source import open_target
 from tests.support.drafts import compatibility
@@ -81,9 +81,9 @@ def test_ranks_compare_weights_and_not_names(tiny_pair, retrained, tmp_path, mon
 
     def facts(drafter):
         place = RankPlacement(ParallelismOptions(), 1, 2, 1, 2, "127.0.0.1", 1)
-        settings = worker_settings("tcp://127.0.0.1:0", str(tiny_pair.target), declare(drafter, NAMED))
+        settings = worker_settings("tcp://127.0.0.1:0", str(tiny_pair.target), declare(drafter, NAMED), max_context=64)
         with pytest.raises(Joining) as joining:
-            groups.run_worker(place, ModelOptions(max_context=64), LinkOptions(), settings)
+            groups.run_worker(place, LinkOptions(), settings)
         return joining.value.args[0]
 
     monkeypatch.setattr(groups, "_rank_process", stop)
