@@ -125,3 +125,23 @@ def test_a_verifier_sends_no_frame_to_a_worker_in_the_clear(scheme):
             return "--private-network" in (client.trouble or "")
 
         wait_until(has_given_up)
+
+
+def test_a_worker_does_not_blame_the_secret_of_a_verifier_with_private_network():
+    refusals = []
+    with (
+        closing(open_server("plain+tcp://127.0.0.1:0", SHARED_SECRET)) as server,
+        closing(open_client(server.endpoint, replace(SHARED_SECRET, private_network=True))) as client,
+    ):
+        server.on_refusal = lambda host, kind, reason: refusals.append(reason)
+
+        def has_probed():
+            client.send([ping(1)])
+            server.poll(5)
+            client.poll(5)
+            return "the worker encrypts" in (client.trouble or "")
+
+        wait_until(has_probed)
+        server.poll(50)
+    assert refusals
+    assert all("--private-network" in reason for reason in refusals)

@@ -94,10 +94,10 @@ def _probe_encryption(endpoint: str) -> bool | None:
                 with connection.makefile("rb") as greeting:
                     mechanism = greeting.read(_ZMTP_MECHANISM.stop)[_ZMTP_MECHANISM].rstrip(b"\0")
                 return {b"CURVE": True, b"NULL": False}.get(mechanism)
-            untrusting_context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-            untrusting_context.check_hostname = False
-            try:
-                untrusting_context.wrap_socket(connection).close()
-            except ssl.SSLCertVerificationError:
-                return True
+            # Rejecting the worker's certificate would tell the worker that the secret differs. No data is sent.
+            context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+            context.check_hostname = False
+            context.verify_mode = ssl.CERT_NONE
+            context.wrap_socket(connection).close()
+            return True
     return None
