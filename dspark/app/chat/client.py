@@ -138,7 +138,8 @@ class ChatClient:
                 raise _parse_refusal(response.status, response.read())
             yield response
         except OSError as error:
-            raise ChatError(f"cannot reach {self.url}: {error}; start it with `dspark serve`") from None
+            remedy = "start it with `dspark serve`, or give --url the address that `dspark status` shows"
+            raise ChatError(f"cannot reach {self.url}: {error}; {remedy}") from None
         except (http.client.HTTPException, ValueError, LookupError, TypeError) as error:
             raise ChatError(f"{self.url} does not answer like a dspark endpoint: {error!r}") from None
         finally:

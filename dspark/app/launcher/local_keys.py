@@ -18,8 +18,8 @@ def find_access(url: str) -> ServerAccess:
     for instance in registry.running():
         if _listens_at(instance.record, base_url) and (key := recorded_keys.read_for_server(instance)):
             return ServerAccess(instance.record.url, key)
-    if system.IS_POSIX and (key := _find_cluster_key(base_url)):
-        return ServerAccess(base_url, key)
+    if system.IS_POSIX and (access := _find_cluster_access(base_url)):
+        return access
     return ServerAccess(url, None)
 
 
@@ -37,11 +37,16 @@ def _listens_at(record: registry.InstanceRecord, base_url: str) -> bool:
     return base_url in [f"http://{ip}:{record.port}" for ip in ("0.0.0.0", *local_addresses())]
 
 
-def _find_cluster_key(base_url: str) -> str | None:
+def _find_cluster_access(base_url: str) -> ServerAccess | None:
+    """Find a replica or a router by its URL, in which the host's name in the cluster file may replace the address."""
     from dspark.app.launcher import control, generated_keys
 
     for folder in control.list_folders():
-        urls = [replica.get("url") for replica in folder.record().get("replicas", {}).values()]
-        if base_url in urls and control.ClusterControl(folder).is_alive():
-            return recorded_keys.read_from_file(generated_keys.original(folder.name, generated_keys.API_KEY))
+        for replica in folder.record().get("replicas", {}).values():
+            url = replica.get("url", "")
+            rank_0 = next(iter(replica.get("roles", {}).values()), {})
+            named_url = re.sub(r"//.*:", f"//{rank_0.get('host')}:", url)
+            if base_url in (url, named_url) and control.ClusterControl(folder).is_alive():
+                key = recorded_keys.read_from_file(generated_keys.original(folder.name, generated_keys.API_KEY))
+                return ServerAccess(url, key) if key else None
     return None

@@ -204,7 +204,7 @@ def test_refusals_are_one_line_and_status_1(
     ("url", "words"),
     [
         ("http://127.0.0.1:9", "start it with `dspark serve`"),
-        ("127.0.0.1:9", "start it with `dspark serve`"),
+        ("127.0.0.1:9", "give --url the address that `dspark status` shows"),
         ("http://127.0.0.1:port", "give the endpoint's base URL"),
     ],
 )

@@ -125,6 +125,17 @@ async def test_hosts_get_the_api_key_and_follow_its_file(cluster):
     await cluster.until(lambda: [file.read_text() for file in copies] == ["", ""])
 
 
+@simulated
+async def test_the_name_of_a_host_finds_the_key_and_the_address_that_may_get_it(cluster, monkeypatch):
+    await cluster.launch(secrets=None)
+    monkeypatch.setattr(type(cluster.control), "is_alive", lambda self: True)
+    key = generated_keys.original("test", generated_keys.API_KEY).read_text().strip()
+    access = local_keys.find_access("http://a:8000/v1")
+    assert (access.url, access.api_key) == ("http://10.0.0.1:8000", key)
+    for url in ("http://b:8000", "http://a:8001", "http://a.example:8000"):
+        assert local_keys.find_access(url).api_key is None
+
+
 def test_a_cluster_on_a_network_address_asks_for_its_key_which_chat_finds(user):
     with private_network():
         subprocess.run(["ip", "address", "add", "10.9.0.1/24", "dev", "lo"], check=True)
