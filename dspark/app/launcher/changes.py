@@ -45,10 +45,14 @@ class ClusterChanges:
         return [match for match in self.matches if match.differences]
 
     @property
-    def getting_first_drafter(self) -> list[ReplicaMatch]:
-        """The groups that go from the default drafter to a named drafter. Preflight decides if they must restart."""
-        unchanged = [match for match in self.matches if not match.differences]
-        return [match for match in unchanged if _gets_first_drafter(self.cluster, match.replica, match.runner)]
+    def getting_new_drafter(self) -> list[ReplicaMatch]:
+        """The running verifiers that get another named drafter. Preflight decides if they must restart."""
+        unchanged = [match for match in self.matches if not match.differences and "tap_layers" in match.runner.engine]
+        return [match for match in unchanged if self.list_new_drafters(match)]
+
+    def list_new_drafters(self, match: ReplicaMatch) -> list[str]:
+        old_drafters = match.runner.layout.drafters(match.runner.replica.service)
+        return [name for name in self.cluster.drafters(match.replica.service) if name not in old_drafters]
 
     @property
     def starting(self) -> list[ReplicaSpec]:
@@ -68,7 +72,7 @@ class ClusterChanges:
                 lines.append(f"update {match.runner.name} while it runs ({', '.join(updates)})")
         lines += [
             f"keep {match.runner.name} running, unless preflight finds that its new drafter has other taps"
-            for match in self.getting_first_drafter
+            for match in self.getting_new_drafter
         ]
         return lines
 
@@ -254,17 +258,11 @@ def _list_replacement_reasons(cluster: ClusterSpec, replica: ReplicaSpec, runner
     return differences
 
 
-def _gets_first_drafter(cluster: ClusterSpec, replica: ReplicaSpec, runner: ReplicaRunner) -> bool:
-    """Return whether a group has used the default drafter so far, and `cluster` names a drafter."""
-    service = replica.service
-    had_default_drafter = None in runner.layout.drafters(runner.replica.service)
-    return service.is_group and had_default_drafter and not cluster.chooses_drafter(service) and bool(service.pools)
-
-
 def _needs_restart_for_drafter(cluster: ClusterSpec, replica: ReplicaSpec, runner: ReplicaRunner) -> bool:
     """Return whether a group must restart because its workers file cannot switch to or from the default drafter."""
     service = replica.service
-    if _gets_first_drafter(cluster, replica, runner):
+    had_default_drafter = None in runner.layout.drafters(runner.replica.service)
+    if had_default_drafter and service.pools and not cluster.chooses_drafter(service):
         return not runner.engine.get("tap_layers")  # it has a draft model, or is vLLM, which does not report its taps
     initial_drafters = runner.started_for_drafters or runner.layout.drafters(runner.replica.service)
     # A workers file has no name for the default drafter.

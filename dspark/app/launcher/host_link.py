@@ -158,7 +158,10 @@ class HostLink:
 
     async def start(self, process: RoleProcess, command: RoleCommand) -> None:
         """Have the agent start a role's process, and set its `pid`. Raises UserError."""
-        self._processes[process.number] = process
+        if self.is_up:
+            self._processes[process.number] = process
+        else:  # the call fails, and there is nothing to stop
+            process.ended.set_result("was not started")
         process.pid = await self.call("start", number=process.number, words=command.argv, env=command.env)
 
     async def _send_heartbeats(self) -> None:
@@ -185,7 +188,8 @@ class HostLink:
                     for line in self._calls_to_resend.values():
                         channel.write(line)
         except (ValueError, TimeoutError) as error:
-            self._down_reason = str(error) or self._reconnecting_reason or f"no answer for {self._max_silence_s} s"
+            silence = f"no answer from {self.host.name} for {self._max_silence_s} s"
+            self._down_reason = str(error) or self._reconnecting_reason or silence
         finally:
             heartbeat_task.cancel()
             self._channel = None

@@ -28,8 +28,6 @@ IN_FLIGHT_S = 0.5
 """How long to wait for the router's last requests to reach a group, before the group closes its port."""
 EXPLAIN_AFTER_S = 8.0
 """The time after which a rollout says why a group has not taken a worker yet."""
-OTHER_TAPS_ERROR = "it taps target layers"
-"""Part of a verifier's error for a drafter that reads other hidden states (*taps*), and so needs a restart."""
 
 
 async def enter_service(
@@ -140,16 +138,15 @@ async def _update_workers_files(
 async def _wait_until_worker_is_used(
     shared: ClusterContext, group: ReplicaRunner, worker: ReplicaRunner, deadline: float
 ) -> None:
-    """Return when a group drafts with a worker, or does not report its workers. Raises UserError."""
+    """Return when a group drafts with a worker, or at once if it does not report its workers. Raises UserError."""
+    if "workers" not in group.engine:  # asked only once, since a restart empties the report and proves nothing
+        return
     explain_at_s = time.monotonic() + EXPLAIN_AFTER_S
-    while "workers" in group.engine and (worker_report := _find_worker_report(group, worker)).get("state") != "up":
+    while (worker_report := _find_worker_report(group, worker)).get("state") != "up":
         why = worker_report.get("last_error") or group.engine.get("worker_error") or "no answer"
-        service_name = group.replica.service.name
-        if OTHER_TAPS_ERROR in why:
-            why += f". To replace the group {service_name} too, give it the new `drafter` as well"
-        elif worker_report.get("state") == "refused":
+        if worker_report.get("state") == "refused":
             # A verifier keeps the target and the draft model that it started with.
-            why += f". If you have replaced a model's files, run `dspark restart {service_name}` first"
+            why += f". If you have replaced a model's files, run `dspark restart {group.replica.service.name}` first"
         if time.monotonic() > deadline:
             raise UserError(f"{group.name} does not take {worker.name}: {why}")
         if time.monotonic() > explain_at_s:

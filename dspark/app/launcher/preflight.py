@@ -78,16 +78,18 @@ class Preflight:
         name = self._target_facts(replica.service, replica.ranks[0]).get("name")
         return replace(offer, names=(name,)) if name else None
 
-    def can_swap_drafters(self, group: ReplicaSpec, tap_layers: list[int]) -> bool:
-        """Return whether a running verifier can use all drafters that the file gives it.
+    def can_take_drafter(self, group: ReplicaSpec, name: str, tap_layers: list[int]) -> bool:
+        """Return whether a running verifier can use another drafter.
 
         It cannot change `tap_layers`, the layers whose hidden states it sends to drafters.
         """
-        service_facts = self._facts.get(group.ranks[0], {}).get("services", {}).get(group.service.name, {})
-        drafter_facts = service_facts.get("drafters", {})
-        drafters = [drafter_facts.get(name, {}) for name in self._cluster.drafters(group.service)]
-        # A workers file names a drafter by its directory.
-        return all("directory" in facts and facts.get("tap_layers") == tap_layers for facts in drafters)
+        facts = self._drafter_facts(group).get(name, {})
+        has_path = "directory" in facts or name.startswith(("/", "~/", "."))  # a workers file names it by its path
+        return has_path and facts.get("tap_layers") == tap_layers
+
+    def _drafter_facts(self, group: ReplicaSpec) -> dict[str, dict[str, Any]]:
+        services = self._facts.get(group.ranks[0], {}).get("services", {})
+        return dict(services.get(group.service.name, {}).get("drafters", {}))
 
     def _target_facts(self, service: ServiceSpec, host: str) -> dict[str, Any]:
         return dict(self._facts.get(host, {}).get("services", {}).get(service.name, {}).get("target", {}))
@@ -130,6 +132,7 @@ class Preflight:
         await asyncio.gather(*map(self._inspect, hosts))
         for service in self._cluster.services.values():
             for replica in service.replicas:
+                self._compare_taps(replica)
                 packages = ["dspark", "python", "torch"]
                 if service.kind == VLLM:
                     packages.append(VLLM)
@@ -141,6 +144,16 @@ class Preflight:
             self._compare_linked_services([service, *(self._cluster.services[name] for name in partners)])
         releases = [(host, facts["versions"]["dspark"]) for host, facts in sorted(self._facts.items())]
         self._require_equal("versions", "dspark", releases, "workers and groups will agree on a wire version", WARN)
+
+    def _compare_taps(self, group: ReplicaSpec) -> None:
+        """Check that all drafters of a group read the same layers, since a verifier keeps only one set of *taps*."""
+        drafters = self._drafter_facts(group).items()
+        taps = {name: facts["tap_layers"] for name, facts in drafters if "tap_layers" in facts}
+        if len(set(map(tuple, taps.values()))) > 1:
+            listed = "; ".join(f"{name}: {layers or 'none'}" for name, layers in taps.items())
+            remedy = "give each its own pool and group, and name that pool in the group's `workers`"
+            text = f"the drafters of {group.service.name} tap different layers ({listed}): {remedy}"
+            self._add_row(group.ranks[0], "drafters", text, FAIL)
 
     def _find_drafter_directories(self, host: str) -> dict[str, str]:
         services = self._facts[host]["services"].values()

@@ -229,19 +229,16 @@ class ReplicaRunner:
     async def write_workers(self) -> None:
         """Write this group's workers file.
 
-        While the group loads, the file lists only workers with the drafters that it was started for. A rollout may have
-        given other workers an incompatible drafter. That would end a starting verifier, whereas a running verifier only
-        reports it.
+        While the group loads, the file lists only workers with the drafter that the group is configured with. Any other
+        drafter may be missing or unfit. That would end a starting verifier, whereas a running verifier only reports it.
         """
         group = self.replica
         pool_workers = [runner for runner in self._shared.runners if runner.replica.service.name in self.pools]
         listed_workers = [worker for worker in pool_workers if worker.is_listed]
         workers = {worker.address: worker.replica.service for worker in listed_workers}
         if self._is_loading:
-            expected_drafters = [None, *self.started_for_drafters]
-            workers = {
-                address: pool for address, pool in workers.items() if pool.option("--drafter") in expected_drafters
-            }
+            configured = [None, *self.started_for_drafters[:1]]
+            workers = {address: pool for address, pool in workers.items() if pool.option("--drafter") in configured}
         text = self.layout.workers_text(group, workers, self.started_for_drafters)
         await self._rank_0_link.call("write", path=self.layout.workers_file(group), text=text)
 

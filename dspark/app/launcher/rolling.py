@@ -105,7 +105,7 @@ class SupervisedRollout:
         changes = self._changes
         self._describe_plan()
         async with self._prepared_hosts(changes.starting, "nothing was changed"):
-            _plan_for_first_drafters(self._shared, changes, self._preflight)
+            _plan_for_new_drafters(self._shared, changes, self._preflight)
             self._outdated = [*changes.removed, *(match.runner for match in changes.replaced)]
             await self._warn_of_outage(changes.replaced)
             self._rename_runners()
@@ -224,7 +224,8 @@ class SupervisedRollout:
         for match in self._changes.matches:
             service = match.replica.service
             is_partner = service.name in pools or services.intersection([*service.pools, *service.routes_to])
-            if (is_partner or service.pools != match.runner.pools) and match.runner.state != "waiting":
+            is_changing = service.pools != match.runner.pools or match in self._changes.getting_new_drafter
+            if (is_partner or is_changing) and match.runner.state != "waiting":
                 hosts.update(host for host in match.replica.ranks if self._shared.links[host].is_up)
         return hosts
 
@@ -385,10 +386,13 @@ class SupervisedRollout:
             self._shared.say(f"{runner.name} did not come up: going back to its old settings")
             try:
                 await self._restart_with(runner, *old_settings, abort=asyncio.Event())
-            except UserError:
+            except UserError as second_error:
                 if runner.state == "failed":
                     runner.keep_trying()
-                raise
+                raise UserError(
+                    f"the rollout has stopped at {runner.name} on {', '.join(runner.replica.ranks)}, because "
+                    f"{second_error}\nWhen that is resolved, run `dspark apply` or `dspark restart` again"
+                ) from None
             raise UserError(f"{runner.name} runs with its old settings again, because {error}") from None
         finally:
             if not runner.is_listed:  # a host was lost midway: the other groups must not lose the worker for that
@@ -449,10 +453,11 @@ class SupervisedRollout:
                 await membership.enter_service(self._shared, runner)
 
 
-def _plan_for_first_drafters(shared: ClusterContext, changes: ClusterChanges, preflight: Preflight) -> None:
+def _plan_for_new_drafters(shared: ClusterContext, changes: ClusterChanges, preflight: Preflight) -> None:
     """Mark a group for replacement if its new drafter reads other hidden states (*taps*) than the group keeps."""
-    for match in changes.getting_first_drafter:
-        if not preflight.can_swap_drafters(match.replica, match.runner.engine.get("tap_layers", [])):
+    for match in changes.getting_new_drafter:
+        taps = match.runner.engine["tap_layers"]
+        if not all(preflight.can_take_drafter(match.replica, name, taps) for name in changes.list_new_drafters(match)):
             match.differences.append("drafter")
             shared.say(f"plan: replace {match.runner.name} (its new drafter has other taps)")
             for outage in outages.describe_restarts(changes.cluster, [match]):

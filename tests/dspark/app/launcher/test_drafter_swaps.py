@@ -43,7 +43,9 @@ class Verifier:
     def _read(self):
         fits = all(TAPS[drafter] == TAPS[self.drafter] for _, *named in self.lines for drafter in named)
         self.error = None if fits else "--workers-file: it taps target layers [1, 3]"
-        if fits:
+        if any(drafter in self.deleted for _, *named in self.lines for drafter in named):
+            self.error = "--workers-file: it has no config.json"
+        if not self.error:
             self.addresses = [address for address, *_ in self.lines]
 
     async def _write(self, path, text):
@@ -61,6 +63,8 @@ class Verifier:
         facts = await inspect(**arguments)
         for name, asked in arguments["questions"].get("services", {}).items():
             found = {path: {"digest": path, "directory": path, "tap_layers": TAPS[path]} for path in asked["drafters"]}
+            if asked["chooses"]:
+                found["usual drafter"] = {"digest": "usual", "tap_layers": TAPS[None]}
             facts["services"][name] = facts["services"][name] | {"drafters": found}
         return facts
 
@@ -81,6 +85,12 @@ def fields(drafter, pool="pool", join_s=600, **group):
         "groups": {"main": {"ranks": ["a"], **group}},
         "workers": {pool: {"hosts": ["b"], **({"drafter": drafter} if drafter else {})}},
     }
+
+
+def with_canary(drafter, canary, **changes):
+    result = fields(drafter, workers=["pool", "canary"], **changes)
+    result["workers"]["canary"] = {"hosts": ["b"], "drafter": canary}
+    return result
 
 
 async def launch(cluster, drafter="/old", **changes):
@@ -140,10 +150,11 @@ async def test_a_group_that_has_started_for_a_named_drafter_restarts_for_the_usu
     assert verifier.drafter is None
 
 
+@pytest.mark.parametrize(("old", "pool"), [(None, "pool"), ("/old", "pool"), ("/old", "renamed")])
 @simulated
-async def test_a_first_named_drafter_with_other_taps_replaces_the_group(cluster):
-    verifier = await launch(cluster, None)
-    assert await cluster.apply(**fields("/other-taps")) == ""
+async def test_a_drafter_with_other_taps_replaces_the_group(cluster, old, pool):
+    verifier = await launch(cluster, old, join_s=1)
+    assert await cluster.apply(**fields("/other-taps", pool, join_s=1)) == ""
     assert "plan: replace main (its new drafter has other taps)" in cluster.log
     assert verifier.drafter == "/other-taps"
 
@@ -151,9 +162,7 @@ async def test_a_first_named_drafter_with_other_taps_replaces_the_group(cluster)
 @simulated
 async def test_a_canary_runs_beside_the_usual_drafter_and_is_promoted(cluster):
     verifier = await launch(cluster, None)
-    with_canary = fields(None)
-    with_canary["workers"]["canary"] = {"hosts": ["b"], "drafter": "/new"}
-    assert await cluster.apply(**with_canary) == ""
+    assert await cluster.apply(**with_canary(None, "/new")) == ""
     second = await crash_group(cluster)
     assert verifier.drafter is None
     await cluster.until(lambda: len(cluster.control.status()["replicas"]["main"]["engine"].get("workers", ())) == 2)
@@ -163,6 +172,64 @@ async def test_a_canary_runs_beside_the_usual_drafter_and_is_promoted(cluster):
     assert await cluster.apply(**fields("/new")) == ""
     assert [line[1:] for line in verifier.lines] == [["/new"]]
     assert second.is_alive
+
+
+@pytest.mark.parametrize("drafter", [None, "/old"])
+@simulated
+async def test_preflight_refuses_a_canary_with_other_taps_in_a_rollout(cluster, drafter):
+    await launch(cluster, drafter, join_s=1)
+    error = await cluster.apply(**with_canary(drafter, "/other-taps", join_s=1))
+    assert error.startswith("nothing was changed")
+    assert "the drafters of main tap different layers" in error
+    assert [role.is_alive for role in (*cluster.a.roles, *cluster.b.roles)] == [True, True]
+
+
+@simulated
+async def test_preflight_refuses_a_canary_with_other_taps_at_launch(cluster):
+    Verifier(cluster.a)
+    await cluster.launch(**with_canary("/old", "/other-taps"))
+    assert "the drafters of main tap different layers (/old: [0, 2]; /other-taps: [1, 3])" in cluster.log
+    assert not cluster.a.roles
+
+
+@pytest.mark.parametrize("drafter", [None, "/old"])
+@simulated
+async def test_a_group_restarts_with_its_first_pool_when_the_canarys_files_are_gone(cluster, drafter):
+    verifier = Verifier(cluster.a)
+    await cluster.launch(**with_canary(drafter, "/new"))
+    verifier.deleted.add("/new")
+    assert (await crash_group(cluster)).is_alive
+    await cluster.until(lambda: verifier.error)
+    assert verifier.addresses == [cluster.control.status()["replicas"]["pool-0"]["address"]]
+
+
+@simulated
+async def test_a_restart_of_the_group_does_not_count_as_taking_a_worker(cluster, monkeypatch):
+    monkeypatch.setattr(membership, "EXPLAIN_AFTER_S", 0)
+    verifier = await launch(cluster, join_s=2)
+    verifier.deleted.add("/new")
+    rollout = cluster.apply(**with_canary("/old", "/new", join_s=2))
+    await cluster.until(lambda: "for main to take canary-0" in cluster.log)
+    cluster.a.loaded.clear()
+    cluster.a.group.end()
+    assert "main does not take canary-0" in await rollout
+
+
+@simulated
+async def test_a_host_that_is_lost_in_a_rollout_is_named_with_its_role(cluster):
+    await launch(cluster)
+
+    async def time_out():
+        raise TimeoutError
+
+    async def lose_host(**arguments):
+        cluster.b.read = time_out  # after the answer to this call
+
+    cluster.b._stop = lose_host
+    error = await cluster.apply(**fields("/new"))
+    assert "stopped at pool-0 on b, because no answer from b for 120 s" in error
+    assert "run `dspark apply`" in error
+    assert "process None" not in cluster.log
 
 
 @simulated
@@ -188,9 +255,10 @@ async def test_a_group_returns_to_its_old_settings_beside_workers_whose_drafter_
 async def test_a_pool_is_not_removed_for_one_that_the_group_cannot_use(cluster):
     verifier = await launch(cluster, join_s=1)
     (old_worker,) = cluster.b.roles
-    error = await cluster.apply(**fields("/other-taps", "renamed", join_s=1))
+    verifier.deleted.add("/new")
+    error = await cluster.apply(**fields("/new", "renamed", join_s=1))
     assert "main goes on with its old pools" in error
-    assert "give it the new `drafter` as well" in error
+    assert "no config.json" in error
     assert old_worker.is_alive
     assert verifier.lines == [old_worker.values("--listen")]
 
@@ -200,7 +268,8 @@ async def test_a_pool_is_not_removed_for_one_that_the_group_cannot_use(cluster):
 async def test_a_rollout_says_why_a_group_takes_no_worker_and_can_be_aborted(cluster, monkeypatch, pool):
     monkeypatch.setattr(membership, "EXPLAIN_AFTER_S", 0)
     verifier = await launch(cluster)
-    rollout = cluster.apply(**fields("/other-taps", pool))
+    verifier.deleted.add("/new")
+    rollout = cluster.apply(**fields("/new", pool))
     await cluster.until(lambda: f"for main to take {pool}-0" in cluster.log)
     await cluster.begin("abort")
     assert "the rollout was aborted" in await rollout
