@@ -12,6 +12,7 @@ import dspark_proto
 PACKAGE = Path(dspark_proto.__file__).parent
 ALLOWED = {
     "collections",
+    "copy",
     "crc32c",
     "dataclasses",
     "enum",

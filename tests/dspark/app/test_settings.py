@@ -3,11 +3,9 @@
 The settings are built by keyword, so mypy finds a renamed field. These tests find a keyword that was left out.
 """
 
-import inspect
 import subprocess
 import sys
 from copy import replace
-from dataclasses import fields
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -37,7 +35,7 @@ from dspark_spark.requests.defaults import SamplingDefaults
 
 def changed(group, **given):
     """Return the group with a distinct value in every field, whatever its type."""
-    return group(**{field.name: f"the {field.name}" for field in fields(group)} | given)
+    return group(**{name: f"the {name}" for name in group.__slots__} | given)
 
 
 MODEL = changed(ModelOptions, threads=3, slots=5, max_context=100, kv_cache_tokens=200, max_num_batched_tokens=77)
@@ -51,9 +49,9 @@ def pair_with_chunk(tokens):
 
 
 def assert_arrived(settings, *groups):
-    names = set(inspect.signature(type(settings)).parameters)
+    names = set(dir(settings))
     for group in groups:
-        expected = {field.name: str(getattr(group, field.name)) for field in fields(group) if field.name in names}
+        expected = {name: str(getattr(group, name)) for name in group.__slots__ if name in names}
         assert expected
         assert {name: str(getattr(settings, name)) for name in expected} == expected
 
