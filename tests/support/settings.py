@@ -1,6 +1,5 @@
 """Builds the settings of a worker or an HTTP endpoint from flat keywords, each of which is the name of an option."""
 
-from copy import replace
 from dataclasses import fields
 
 from dspark.models.engines.engine import ModelEngineOptions
@@ -34,13 +33,13 @@ def worker_settings(endpoint, target, drafter, **keywords):
     keywords = {"dtype": "fp32", "threads": 2, "max_context": 2048, "security": Security(), **keywords}
     keywords["work_ahead"] = WorkAhead(keywords.get("work_ahead", "auto"))
     model = _take(ModelOptions, keywords, target=target)
-    engine_options = keywords.pop("engine_options", ModelEngineOptions())
+    engine_options = ModelEngineOptions(
+        engine=model.engine, device=model.device, dtype=model.dtype, threads=model.threads
+    )
     return WorkerSettings(
         endpoint=endpoint,
         model=model,
-        engine_options=replace(
-            engine_options, engine=model.engine, device=model.device, dtype=model.dtype, threads=model.threads
-        ),
+        engine_options=engine_options,
         drafter=drafter,
         drafting=_take(DraftingOptions, keywords),
         remembering=_take(AnswerMemoryOptions, keywords),

@@ -5,7 +5,6 @@ The settings are built by keyword, so mypy finds a renamed field. These tests fi
 
 import subprocess
 import sys
-from dataclasses import fields
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -33,13 +32,9 @@ from dspark_spark.engine.settings import EngineSettings
 from dspark_spark.requests.defaults import SamplingDefaults
 
 
-def list_fields(group):
-    return getattr(group, "__struct_fields__", None) or [field.name for field in fields(group)]
-
-
 def changed(group, **given):
     """Return the group with a distinct value in every field, whatever its type."""
-    return group(**{name: f"the {name}" for name in list_fields(group)} | given)
+    return group(**{name: f"the {name}" for name in group.__slots__} | given)
 
 
 MODEL = changed(ModelOptions, threads=3, slots=5, max_context=100, kv_cache_tokens=200, max_num_batched_tokens=77)
@@ -53,9 +48,9 @@ def pair_with_chunk(tokens):
 
 
 def assert_arrived(settings, *groups):
-    names = list_fields(settings)
+    names = set(dir(settings))
     for group in groups:
-        expected = {field.name: str(getattr(group, field.name)) for field in fields(group) if field.name in names}
+        expected = {name: str(getattr(group, name)) for name in group.__slots__ if name in names}
         assert expected
         assert {name: str(getattr(settings, name)) for name in expected} == expected
 

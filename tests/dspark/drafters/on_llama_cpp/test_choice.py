@@ -1,7 +1,6 @@
 """Where these drafters are found, where they are put, and what is refused."""
 
 import shutil
-from copy import replace
 from pathlib import Path
 
 import pytest
@@ -62,8 +61,7 @@ def test_an_assistant_is_refused_by_name_in_a_worker_and_not_chosen_for_one(file
 def test_the_head_of_qwen_has_one_identity_wherever_it_is_computed(qwen):
     kinds, identities = [], set()
     for options in ({}, {"engine": "llama.cpp"}):
-        engine_options = replace(server.ModelEngineOptions(), **options)
-        settings = worker_settings("tcp://127.0.0.1:0", qwen, None, engine_options=engine_options)
+        settings = worker_settings("tcp://127.0.0.1:0", qwen, None, **options)
         target, found, spec, _ = server.find_drafter(settings)
         kinds.append(found)
         identities.add(spec.compatibility(target, tokenizer_hash(target.tokenizer())))
