@@ -44,7 +44,7 @@ def _find_cluster_access(base_url: str) -> ServerAccess | None:
     for folder in control.list_folders():
         for replica in folder.record().get("replicas", {}).values():
             url = replica.get("url", "")
-            rank_0 = next(iter(replica.get("roles", {}).values()), {})
+            rank_0: dict[str, str] = next(iter(replica.get("roles", {}).values()), {})
             named_url = re.sub(r"//.*:", f"//{rank_0.get('host')}:", url)
             if base_url in (url, named_url) and control.ClusterControl(folder).is_alive():
                 key = recorded_keys.read_from_file(generated_keys.original(folder.name, generated_keys.API_KEY))
