@@ -37,7 +37,7 @@ from dspark.bench.peer_servers import ComparedCapacity, DsparkServer
 from dspark.bench.record import pooled, pooled_ratio
 from dspark.bench.runner import BenchArm, BenchRunner, order_arms
 from dspark.bench.streamed_completions import call
-from dspark.training.held_out import PROMPTS
+from dspark.training.held_out import PROMPT_SETS
 from dspark.training.request_file import first_request, read_request_file
 from tests.benchmarks.llama_servers import LLAMA, LlamaServer, Peer
 from tests.benchmarks.support_log import write_log
@@ -99,7 +99,7 @@ def compare_in_chat(options, serve_options):
             runner.start(arm.server)
             ask(arm, first_server.tokenize("Hello!"), WARM_UP_TOKENS)
             arm.server.wait_until_idle()
-        for number, question in enumerate(PROMPTS[: options.prompts]):
+        for number, question in enumerate(PROMPT_SETS["people"][: options.prompts]):
             prompt_ids = first_server.tokenize(question)
             for arm in order_arms(arms, number):
                 with runner.record_other_cpu_use(arm.server):

@@ -46,7 +46,7 @@ from dspark.bench.remote_pair import split_cores
 from dspark.bench.runner import BenchArm, BenchRunner
 from dspark.errors import UserError
 from dspark.process.output import plots, tables
-from dspark.training.held_out import PROMPTS
+from dspark.training.held_out import PROMPT_SETS
 from tests.benchmarks import compute_servers, server_memory
 from tests.benchmarks.compute_servers import CABLE_BYTES, EXCHANGE_SECONDS, ComputePair, FirstSide, SecondSide, Testbed
 from tests.benchmarks.llama_servers import Peer
@@ -123,7 +123,7 @@ def run(options: Options, log: Callable[[str], None]) -> dict[str, Any]:
         rows[0].prepare(testbed)
 
         arms = [BenchArm(row.name, row.server, prepare=partial(row.prepare, testbed)) for row in rows]
-        prompts = BenchPrompts(alone.tokenize, PROMPTS, options.max_tokens, ignore_eos=True)
+        prompts = BenchPrompts(alone.tokenize, PROMPT_SETS["people"], options.max_tokens, ignore_eos=True)
         chats = runner.measure(BenchCase("chat", 1), arms, prompts, options.prompts)
         prefills = runner.measure(
             BenchCase("prefill", 1, prefill=options.prefill_tokens), arms, prompts, options.prefills

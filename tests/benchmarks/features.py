@@ -23,7 +23,7 @@ from dspark.bench.runner import BenchArm, BenchRunner
 from dspark.bench.streamed_completions import Body, open_stream
 from dspark.process.output import tables
 from dspark.startup.capacity import VERIFIER_SLOTS
-from dspark.training.held_out import PROMPTS, SELF_WRITTEN
+from dspark.training.held_out import PROMPT_SETS
 from tests.benchmarks import server_memory
 
 _PROPERTIES = {
@@ -66,8 +66,8 @@ def run(target: str, speculative: str, options: FeatureOptions, log: Callable[[s
     arms += [BenchArm(alone, server, FEATURES[name] | TARGET_ONLY) for name, alone in WITHOUT_DRAFTS.items()]
     with BenchRunner(log) as runner:
         runner.start(server)
-        prompts = BenchPrompts(server.tokenize, PROMPTS, options.max_tokens, ignore_eos=False)
-        found = runner.measure(BenchCase("greedy", 1), arms, prompts, min(options.prompts, len(PROMPTS)))
+        prompts = BenchPrompts(server.tokenize, PROMPT_SETS["people"], options.max_tokens, ignore_eos=False)
+        found = runner.measure(BenchCase("greedy", 1), arms, prompts, min(options.prompts, len(PROMPT_SETS["people"])))
         quartiles = {f"{a} / {b}": three_quartiles(ratios(found[a], found[b], "decode_rate")) for a, b in RATIOS}
         return {
             "model": server.facts()["model"],
@@ -89,9 +89,9 @@ def _medians(repetitions: Sequence[Repetition]) -> dict[str, float | None]:
 
 def _prefix_cache(server: DsparkServer, options: FeatureOptions) -> dict[str, Any]:
     """Measure a miss and a hit of the prefix cache, by sending each long prompt twice with the same salt."""
-    background = list(islice(cycle(server.tokenize("\n".join(SELF_WRITTEN))), options.long_prompt))
+    background = list(islice(cycle(server.tokenize("\n".join(PROMPT_SETS["self"]))), options.long_prompt))
     repetitions = []
-    for text in PROMPTS[: min(3, options.prompts)]:
+    for text in PROMPT_SETS["people"][: min(3, options.prompts)]:
         tokens = [*background, *server.tokenize(text)][-options.long_prompt :]
         body = BenchRequest(tokens, options.max_tokens, 0.0, ignore_eos=True).body() | {"cache_salt": text}
         repetitions += [Repetition.of(*server.ask([body])) for _ in range(2)]

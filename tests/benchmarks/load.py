@@ -25,7 +25,7 @@ from dspark.bench.record import Repetition, format_optional, pooled, pooled_rati
 from dspark.bench.runner import BenchArm, BenchRunner
 from dspark.process.output import tables
 from dspark.targets.source import open_target
-from dspark.training.held_out import PROMPTS
+from dspark.training.held_out import PROMPT_SETS
 
 MIN_REQUESTS = 8
 """The minimum number of requests for each of `--repetitions`."""
@@ -46,7 +46,7 @@ class LoadOptions:
 def run(target: str, speculative: str, options: LoadOptions, log: Callable[[str], None]) -> list[dict[str, Any]]:
     """One row for each number of streams and each server."""
     tokenizer = open_target(target).tokenizer()
-    longest = max(len(tokenizer.encode_chat([{"role": "user", "content": text}])) for text in PROMPTS)
+    longest = max(len(tokenizer.encode_chat([{"role": "user", "content": text}])) for text in PROMPT_SETS["people"])
     capacity = ComparedCapacity(max(options.streams), longest + options.max_tokens)
     configs = {"on": speculative, "off": NO_DRAFTS}
     arms = [
@@ -56,7 +56,7 @@ def run(target: str, speculative: str, options: LoadOptions, log: Callable[[str]
     levels = {}
     with BenchRunner(log, counts_failures=True) as runner:
         runner.start(*(arm.server for arm in arms))
-        prompts = BenchPrompts(arms[0].server.tokenize, PROMPTS, options.max_tokens, ignore_eos=True)
+        prompts = BenchPrompts(arms[0].server.tokenize, PROMPT_SETS["people"], options.max_tokens, ignore_eos=True)
         for streams in dict.fromkeys(options.streams):
             requests, count = (1, MIN_REQUESTS) if streams == 1 else (max(MIN_REQUESTS, streams), 1)
             case = BenchCase(f"{streams} streams", streams, options.temperature, requests=requests)

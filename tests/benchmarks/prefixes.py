@@ -17,7 +17,7 @@ from dspark.bench.runner import BenchRunner
 from dspark.bench.streamed_completions import TimedCompletion
 from dspark.models.saved import TRANSFER_BLOCK
 from dspark.process.output import tables
-from dspark.training.held_out import SELF_WRITTEN
+from dspark.training.held_out import PROMPT_SETS
 from dspark_spark.drafting.tap_store import BLOCK
 
 ANSWER_TOKENS = 16
@@ -38,7 +38,7 @@ def run(
             )
             with BenchRunner(log) as runner:
                 runner.start(server)
-                prompt = list(islice(cycle(server.tokenize("\n".join(SELF_WRITTEN))), length))
+                prompt = list(islice(cycle(server.tokenize("\n".join(PROMPT_SETS["self"]))), length))
                 if start == STARTS[-1]:
                     _evict_from_page_cache(Path(folder))
                 answers[start] = _ask(server, prompt, ANSWER_TOKENS)

@@ -18,7 +18,7 @@ from dspark.bench.runner import BenchArm, BenchRunner
 from dspark.bench.streamed_completions import SILENCE_S, RequestFailed, call
 from dspark.errors import UserError
 from dspark.process.output import tables
-from dspark.training.held_out import PROMPTS
+from dspark.training.held_out import PROMPT_SETS
 
 CASES = (BenchCase("greedy", 1), BenchCase("seeded", 1, temperature=0.8, seeded=True))
 _FAULTS = {"killed": signal.SIGKILL, "stopped": signal.SIGSTOP}
@@ -51,7 +51,7 @@ def compare(
     names = ("one rank", "group")
     fields = {"dspark_token_origins": True}
     arms = [BenchArm(name, server, fields) for name, server in zip(names, servers, strict=True)]
-    requests = BenchPrompts(servers[0].tokenize, PROMPTS, tokens, ignore_eos=True)
+    requests = BenchPrompts(servers[0].tokenize, PROMPT_SETS["people"], tokens, ignore_eos=True)
     runner = BenchRunner(log)
     result = {}
     for case in CASES:
@@ -73,7 +73,7 @@ def _fault(group: ChildServer, number: int) -> dict[str, float]:
     """
     server = group.child
     url = group.url
-    body = {"prompt": PROMPTS[0], "max_tokens": 8, "ignore_eos": True}
+    body = {"prompt": PROMPT_SETS["people"][0], "max_tokens": 8, "ignore_eos": True}
     rank = next(
         pid for pid in process_tree(server.pid) if b"--master-port" in Path(f"/proc/{pid}/cmdline").read_bytes()
     )

@@ -14,7 +14,7 @@ from dspark.app.serving.cores import choose_dtype
 from dspark.models.segments import Segment
 from dspark.targets.loading import load_for_serving
 from dspark.targets.source import open_target
-from dspark.training.held_out import PROMPTS
+from dspark.training.held_out import PROMPT_SETS
 from tests.e2e.served_model import Served, serving
 
 MODEL = "smollm2-135m-instruct"
@@ -73,7 +73,7 @@ def test_the_official_client_streams_a_sensible_answer(served: Served) -> None:
 
 def test_drafts_of_the_shipped_drafter_are_accepted(served: Served) -> None:
     before = {k: metric(served, f"dspark:spec_decode_num_{k}_tokens_total") for k in ("draft", "verified", "accepted")}
-    answer(served, PROMPTS[9], 64, speculate=True)
+    answer(served, PROMPT_SETS["people"][9], 64, speculate=True)
     after = {k: metric(served, f"dspark:spec_decode_num_{k}_tokens_total") for k in before}
     grown = {k: after[k] - before[k] for k in before}
     assert grown["draft"] >= grown["verified"] > 0
@@ -82,13 +82,13 @@ def test_drafts_of_the_shipped_drafter_are_accepted(served: Served) -> None:
 
 
 def test_greedy_answers_do_not_change_with_speculation(served: Served) -> None:
-    compare_greedy(served, PROMPTS[:3], 40)
+    compare_greedy(served, PROMPT_SETS["people"][:3], 40)
 
 
 @pytest.mark.slow
 def test_fifty_greedy_answers_do_not_change_with_speculation(served: Served) -> None:
-    assert len(PROMPTS) == 50
-    compare_greedy(served, PROMPTS, 128)
+    assert len(PROMPT_SETS["people"]) == 50
+    compare_greedy(served, PROMPT_SETS["people"], 128)
 
 
 # DSPARK_TEST_GGUFS names a folder with this model in other formats, as llama-quantize writes them.
@@ -101,8 +101,8 @@ FORMATS = {"kv-int8": ["--kv-cache-dtype", "int8"], **{file.stem: ["--target", s
 def test_fifty_greedy_answers_are_the_same_with_drafts_and_among_sixteen_without(name: str) -> None:
     with serving("--slots", "16", "--served-model-name", MODEL, *FORMATS[name]) as running:
         with ThreadPoolExecutor(16) as clients:
-            plain = list(clients.map(lambda prompt: answer(running, prompt, 32, False), PROMPTS))
-        assert [answer(running, prompt, 32, True) for prompt in PROMPTS] == plain
+            plain = list(clients.map(lambda prompt: answer(running, prompt, 32, False), PROMPT_SETS["people"]))
+        assert [answer(running, prompt, 32, True) for prompt in PROMPT_SETS["people"]] == plain
         assert metric(running, "dspark:spec_decode_num_accepted_tokens_total") > 200
 
 

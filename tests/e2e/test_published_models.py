@@ -5,7 +5,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from dspark.training.held_out import PROMPTS
+from dspark.training.held_out import PROMPT_SETS
 from tests.e2e.served_model import serving
 
 pytestmark = pytest.mark.slow
@@ -52,7 +52,7 @@ def test_greedy_text_with_experts_is_the_same_with_drafts_and_without_alone_and_
         return choice(server, prompt, 24, prediction={"type": "content", "content": text})
 
     with served(WITH_EXPERTS) as server, ThreadPoolExecutor(16) as clients:
-        prompts = PROMPTS[:16]
+        prompts = PROMPT_SETS["people"][:16]
         alone = list(map(plain, prompts))
         runs = [alone, list(clients.map(plain, prompts))]
         runs += [list(mapped(drafted, prompts, alone)) for mapped in (map, clients.map)]

@@ -17,7 +17,7 @@ from dspark.models.engines.on_torch.loading import load_embedding, read_weights
 from dspark.models.segments import Segment
 from dspark.models.text.tokenizer import ChatTokenizer
 from dspark.targets.source import GgufSource
-from dspark.training.held_out import PROMPTS
+from dspark.training.held_out import PROMPT_SETS
 
 pytestmark = pytest.mark.system
 
@@ -81,7 +81,7 @@ def answered(embedded: GgufSource, embedded_tokenizer: ChatTokenizer) -> Greedy:
     ours = TargetModel(embedded.config, weights, max_positions=512)
     prompts = [
         embedded_tokenizer.encode(embedded_tokenizer.apply_chat_template([{"role": "user", "content": text}]))
-        for text in PROMPTS[:10]
+        for text in PROMPT_SETS["people"][:10]
     ]
     return Greedy(ours, load_theirs(embedded.config, weights), prompts, greedy(ours, prompts, NEW_TOKENS))
 

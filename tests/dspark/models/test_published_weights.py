@@ -7,7 +7,7 @@ import transformers
 from dspark.models.segments import Segment
 from dspark.targets.loading import load_for_serving
 from dspark.targets.source import open_target
-from dspark.training.held_out import PROMPTS
+from dspark.training.held_out import PROMPT_SETS
 
 MODELS = ("ibm-granite/granite-4.0-350m", "ibm-granite/granite-3.1-1b-a400m-instruct", "HuggingFaceTB/SmolLM3-3B")
 TOKENS = 24
@@ -19,7 +19,7 @@ def greedy_texts(name):
     tokenizer, texts = source.tokenizer(), []
     model, _ = load_for_serving(source, device="cpu", dtype="fp32", max_positions=1024)
     cache = model.new_cache(1, 1024)
-    for prompt in PROMPTS[:3]:
+    for prompt in PROMPT_SETS["people"][:3]:
         new = ids = tokenizer.encode(tokenizer.apply_chat_template([{"role": "user", "content": prompt}]))
         text = []
         for _ in range(TOKENS):

@@ -7,7 +7,7 @@ import pytest
 
 from dspark.bench.text_scoring import OWN_TEXT
 from dspark.sampling.stopping_rules import EarlyStop, StepLoad
-from dspark.training.code_prompts import EDITS
+from dspark.training.held_out import PREDICTIONS
 from dspark_spark.engine.pacing.pass_times import MAX_PROFILED_TOKENS
 from tests.spark.engine.expert_target import STEP_S, Served
 
@@ -32,10 +32,10 @@ def chats(served):
 def edits(served):
     """The answer is the prompt's file, with one token in thirty changed."""
     found = []
-    for edit in EDITS[:4]:
-        answer = served.words.encode(edit.file)
+    for prompt, file in list(PREDICTIONS.items())[:4]:
+        answer = served.words.encode(file)
         answer[15::30] = range(5000, 5000 + len(answer[15::30]))
-        found.append((served.words.encode(edit.prompt), answer))
+        found.append((served.words.encode(prompt), answer))
     return found
 
 
