@@ -16,7 +16,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from dspark.sampling.dyadic import RowError
+from dspark.sampling.row import RowError
 from dspark_proto import EMPTY_DIGEST, HelloParameters, Lane, ProposalReady, prefix_digest, spoken_versions
 from dspark_proto.buffers import Buffer
 from dspark_proto.conformance import Facts, InProcess, Peer, Role, reference_facts

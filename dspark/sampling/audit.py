@@ -20,8 +20,9 @@ import numpy as np
 from msgspec import Struct
 
 from dspark.native import kernels
-from dspark.sampling.dyadic import MASS, Float32s, Int32s, PaddedRows, ProposalRow, draw
+from dspark.sampling.dyadic import PaddedRows, draw
 from dspark.sampling.philox import Domain, Keys, upper24
+from dspark.sampling.row import MASS, Float32s, Int32s, ProposalRow
 
 # 2**64 over the golden ratio. Its multiples spread evenly, so no periodic pattern of wrong draws escapes the audit.
 _GOLDEN_STEP = 0x9E3779B97F4A7C15

@@ -45,8 +45,8 @@ from itertools import accumulate
 import numpy as np
 
 from dspark.native import kernels
-from dspark.sampling.dyadic import Int64s, ProposalRow, RowError, RowFault
 from dspark.sampling.philox import Domain
+from dspark.sampling.row import Int64s, ProposalRow, RowError, RowFault
 from dspark.sampling.tickets import STANDARD, ResidualIdentityError, TicketError, TicketGrid, first_above, pick
 from dspark.sampling.verify import Draws, LastTokenKind, RoundVerdict
 

@@ -11,7 +11,8 @@ import numpy as np
 
 from dspark import native
 from dspark.native.kernels import address_of, widest_sparse_row
-from dspark.sampling.dyadic import Int32s, PaddedRows
+from dspark.sampling.dyadic import PaddedRows
+from dspark.sampling.row import Int32s
 
 
 class ChainDraws:

@@ -19,7 +19,7 @@ from typing import Protocol
 
 import numpy as np
 
-from dspark.sampling.dyadic import Float64s, Int64s
+from dspark.sampling.row import Float64s, Int64s
 
 # numpy's pairwise sum halves a range until it has at most `_LEAF` values. A left half is a multiple of `_UNROLL`.
 _LEAF = 128

@@ -6,8 +6,9 @@ makes of the merged logits is exactly that of the whole vocabulary.
 
 import numpy as np
 
+from dspark.sampling.apportionment import top_indices
 from dspark.sampling.collectives import SamplingRankGroup
-from dspark.sampling.dyadic import Float32s, top_indices
+from dspark.sampling.row import Float32s
 from dspark.sampling.target_shards import VocabularyShards
 
 

@@ -11,8 +11,7 @@ Invariants:
 - An invalid row is refused with a `RowFault`, never clipped, repaired or renormalised.
 - The received counts define q. They are never recomputed, because another drafter may round a count differently.
 
-This module re-exports the row type from ``row`` and the rounding from ``apportionment``. ``dense`` handles rows over
-the whole vocabulary.
+The row type is in ``row``, and the rounding in ``apportionment``. ``dense`` handles rows over the whole vocabulary.
 
 Source: proto/SPEC.md, "q, p and lanes".
 """
@@ -29,48 +28,19 @@ from numpy.typing import NDArray
 from dspark.native import kernels
 from dspark.sampling.apportionment import (
     allocate,
-    apply_temperature,
     softmax64,
     top_indices,
 )
 from dspark.sampling.row import (
     MASS,
     Float32s,
-    Float64s,
     Int32s,
     Int64s,
-    Mask,
     ProposalRow,
     RowError,
     RowFault,
     refuse_where,
 )
-
-__all__ = [
-    "MASS",
-    "Float32s",
-    "Float64s",
-    "Int32s",
-    "Int64s",
-    "Mask",
-    "OneHotRows",
-    "PaddedRows",
-    "ProposalRow",
-    "RowError",
-    "RowFault",
-    "allocate",
-    "apply_temperature",
-    "check_array",
-    "check_draft",
-    "draw",
-    "greedy_row",
-    "pack_rows",
-    "probabilities_to_counts",
-    "softmax64",
-    "sparse_row",
-    "top_indices",
-    "validate_reply",
-]
 
 # FP32 bit patterns, compared as unsigned integers.
 _SIGN_BIT = 0x80000000

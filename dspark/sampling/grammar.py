@@ -12,7 +12,7 @@ from typing import Literal, Protocol
 
 from msgspec import Struct
 
-from dspark.sampling.dyadic import Mask
+from dspark.sampling.row import Mask
 from dspark.sampling.schemas.gaps import SchemaGaps
 from dspark.sampling.schemas.source import Schema
 

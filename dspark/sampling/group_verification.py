@@ -41,10 +41,10 @@ from msgspec import Struct
 from numpy.typing import NDArray
 
 from dspark.native import portable_math
-from dspark.sampling.dyadic import Float32s, Int64s
 from dspark.sampling.grammar import GrammarError
 from dspark.sampling.logit_edits import BlockStates, EditState
 from dspark.sampling.processors import LogitsError, SamplingPolicy, scale_logits, target_row
+from dspark.sampling.row import Float32s, Int64s
 from dspark.sampling.target_shards import (
     MAX_CANDIDATES,
     CandidateLogits,

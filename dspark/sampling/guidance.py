@@ -24,10 +24,10 @@ import numpy as np
 from llguidance import GrammarFormat, LLMatcher, LLTokenizer, TokenizerWrapper
 from msgspec import Struct
 
-from dspark.sampling.dyadic import Mask
 from dspark.sampling.grammar import CompiledGrammar, GrammarError, GrammarSpec, GrammarState
 from dspark.sampling.grammar_trial import GrammarTrial, GuidanceVocabulary, limit_factor, new_matcher
 from dspark.sampling.mask_time import MaskTime
+from dspark.sampling.row import Mask
 from dspark.sampling.schemas.gaps import SchemaGaps
 from dspark.sampling.schemas.source import Schema
 

@@ -28,8 +28,8 @@ from typing import Protocol
 import numpy as np
 
 from dspark.sampling.dry import DryPenalty, DryState
-from dspark.sampling.dyadic import Float32s, Float64s, Int64s, Mask
 from dspark.sampling.grammar import GrammarError, GrammarState
+from dspark.sampling.row import Float32s, Float64s, Int64s, Mask
 
 _INFINITY_BITS = 0x7F800000
 

@@ -7,9 +7,9 @@ from typing import NamedTuple
 import numpy as np
 
 from dspark.native import portable_math
-from dspark.sampling.dyadic import Float32s
 from dspark.sampling.exponential import exponentiate
 from dspark.sampling.processors import LogitsError
+from dspark.sampling.row import Float32s
 
 LOWEST = -9999.0
 """The logprob of a token that cannot occur, as OpenAI reports it, since JSON has no infinity."""

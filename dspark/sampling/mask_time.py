@@ -5,7 +5,7 @@ from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 
 from dspark import system
-from dspark.sampling.dyadic import Mask
+from dspark.sampling.row import Mask
 
 ALLOWANCE_PER_MASK_S = 0.003
 """The processor time that a mask may take on average. The masks of a JSON schema take much less."""

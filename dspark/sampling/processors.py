@@ -27,9 +27,10 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dspark.native import kernels, portable_math
-from dspark.sampling.dyadic import Float32s, Float64s, Int64s, apply_temperature, softmax64, top_indices
+from dspark.sampling.apportionment import apply_temperature, softmax64, top_indices
 from dspark.sampling.exponential import exponentiate
 from dspark.sampling.logit_edits import EditState, PolicyError
+from dspark.sampling.row import Float32s, Float64s, Int64s
 from dspark.sampling.tickets import one_hot_tickets, target_tickets, tickets_from_weights
 
 __all__ = ["LogitsError", "NothingLeftError", "PolicyError", "SamplingPolicy", "greedy_token", "target_row"]

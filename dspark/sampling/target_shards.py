@@ -22,10 +22,11 @@ from typing import Annotated, Any, NamedTuple
 import numpy as np
 from msgspec import Meta, Struct
 
+from dspark.sampling.apportionment import top_indices
 from dspark.sampling.collectives import SamplingRankGroup, gather_each, split_sums
-from dspark.sampling.dyadic import Float32s, Float64s, Int64s, Mask, top_indices
 from dspark.sampling.exponential import exponentiate
 from dspark.sampling.processors import scale_logits
+from dspark.sampling.row import Float32s, Float64s, Int64s, Mask
 from dspark.sampling.tickets import TOTAL
 
 MAX_CANDIDATES = 2048

@@ -23,7 +23,8 @@ import numpy as np
 from msgspec import Struct
 
 from dspark.native import kernels
-from dspark.sampling.dyadic import MASS, Float64s, Int64s, ProposalRow, softmax64
+from dspark.sampling.apportionment import softmax64
+from dspark.sampling.row import MASS, Float64s, Int64s, ProposalRow
 
 TOTAL = 1 << 60
 

@@ -27,20 +27,9 @@ from typing import Protocol
 
 from msgspec import Struct
 
-from dspark.sampling.dyadic import Int64s, ProposalRow, RowError, RowFault
-from dspark.sampling.philox import Domain, Keys
+from dspark.sampling.philox import Domain
+from dspark.sampling.row import Int64s, ProposalRow, RowError, RowFault
 from dspark.sampling.tickets import STANDARD, TicketGrid, accepts, pick, residual
-
-__all__ = [
-    "Draws",
-    "Keys",
-    "LastTokenKind",
-    "RoundVerdict",
-    "sample_target_only",
-    "verify_greedy",
-    "verify_match",
-    "verify_ratio",
-]
 
 
 class Draws(Protocol):

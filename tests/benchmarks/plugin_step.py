@@ -18,8 +18,9 @@ import torch
 
 from dspark.drafters.blocks import drafter_config
 from dspark.drafters.blocks.dspark_checkpoint import CheckpointSpec
-from dspark.sampling.dyadic import MASS, ProposalRow, draw
+from dspark.sampling.dyadic import draw
 from dspark.sampling.philox import Domain, Keys, upper24
+from dspark.sampling.row import MASS, ProposalRow
 from dspark.startup.speculative import DEFAULT_SUPPORT, EMBEDDED_DRAFTER, ResolvedDrafter
 from dspark_spark.drafting.client import DraftClient
 from dspark_spark.drafting.leases import DraftRequest, DraftRound

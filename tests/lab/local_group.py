@@ -12,7 +12,7 @@ from typing import NoReturn
 import numpy as np
 
 from dspark.sampling.collectives import SamplingRankGroup
-from dspark.sampling.dyadic import Float64s, Int64s
+from dspark.sampling.row import Float64s, Int64s
 
 
 class GroupError(RuntimeError):

@@ -10,7 +10,7 @@ import pytest
 import torch
 
 from dspark import native
-from dspark.sampling.dyadic import MASS, ProposalRow, RowError
+from dspark.sampling.row import MASS, ProposalRow, RowError
 from dspark_proto import MessageType
 from dspark_spark.drafting.client import DraftClient
 from dspark_spark.drafting.kept_contexts import KeptContexts

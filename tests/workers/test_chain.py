@@ -15,8 +15,9 @@ from dspark.models.families import from_hf
 from dspark.models.shapes import EMBED
 from dspark.random_models.tiny_pair import draft_ids, drafter_config, drafter_weights, hf_config, target_weights
 from dspark.sampling.dense import dense_row
-from dspark.sampling.dyadic import MASS, draw, sparse_row
+from dspark.sampling.dyadic import draw, sparse_row
 from dspark.sampling.philox import Domain, Keys
+from dspark.sampling.row import MASS
 from dspark_proto import CONFIDENCE_MAX, Lane
 from dspark_workers.chain import WorkerProposal
 from tests.support.drafts import GivenBlocks

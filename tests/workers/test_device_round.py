@@ -21,7 +21,7 @@ from dspark.drafters.small_model import on_device as model_drafter
 from dspark.models.engines.on_torch.graphs import StepGraphs
 from dspark.models.shapes import EMBED
 from dspark.random_models.tiny_pair import draft_ids, drafter_config, drafter_weights, write_noisy_copy
-from dspark.sampling.dyadic import RowError
+from dspark.sampling.row import RowError
 from dspark.targets.source import open_target
 from dspark_workers.chain import WorkerProposal
 from dspark_workers.device_chain import DeviceSampler

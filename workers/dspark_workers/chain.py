@@ -27,9 +27,11 @@ from dspark.drafters.answers.recall import AnswerInProgress, AnswerRecall
 from dspark.drafters.kind import MATCH_SUPPORT, DraftChain, DraftOutput, DraftPolicy, HostDrafter
 from dspark.models.segments import Logits
 from dspark.native import step_library
+from dspark.sampling.apportionment import top_indices
 from dspark.sampling.dense import dense_row
-from dspark.sampling.dyadic import MASS, Int32s, OneHotRows, ProposalRow, draw, greedy_row, sparse_row, top_indices
+from dspark.sampling.dyadic import OneHotRows, draw, greedy_row, sparse_row
 from dspark.sampling.philox import Domain, Keys
+from dspark.sampling.row import MASS, Int32s, ProposalRow
 from dspark_proto import CONFIDENCE_MAX, SupportPolicy
 
 NEARLY_CERTAIN_COUNT = 0.85 * MASS

@@ -37,7 +37,7 @@ from dspark.drafters.round_buffers import rounded_up
 from dspark.models.engines.on_torch.graphs import Mode, StepGraphs
 from dspark.models.engines.on_torch.staging import DeviceStaging, aligned_bytes
 from dspark.sampling import device_rows
-from dspark.sampling.dyadic import MASS, ProposalRow, RowError, RowFault
+from dspark.sampling.row import MASS, ProposalRow, RowError, RowFault
 from dspark_workers.chain import ProposalBuilder
 from dspark_workers.device_recall import DeviceRecall
 from dspark_workers.report import logger

@@ -26,8 +26,9 @@ from dspark.drafters.answers.recall import AnswerRecall
 from dspark.drafters.draft_window import SlidingDraftWindow
 from dspark.drafters.kind import DraftChain, Drafter, DraftPolicy
 from dspark.sampling.dense import pack_dense_rows
-from dspark.sampling.dyadic import OneHotRows, ProposalRow, pack_rows
+from dspark.sampling.dyadic import OneHotRows, pack_rows
 from dspark.sampling.philox import Keys
+from dspark.sampling.row import ProposalRow
 from dspark_proto import (
     NO_COMMIT,
     Buffer,

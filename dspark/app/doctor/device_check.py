@@ -31,7 +31,8 @@ from dspark.models.segments import Segment
 from dspark.random_models import random_v4, tiny_experts
 from dspark.random_models.tiny_pair import write_drafter, write_noisy_copy, write_target, write_target_with_mtp_head
 from dspark.sampling import device_rows
-from dspark.sampling.dyadic import MASS, draw, sparse_row
+from dspark.sampling.dyadic import draw, sparse_row
+from dspark.sampling.row import MASS
 from dspark.targets.loading import load_for_serving
 from dspark.targets.outline import open_outline
 from dspark.targets.source import open_target

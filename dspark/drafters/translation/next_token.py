@@ -19,7 +19,8 @@ import numpy as np
 
 from dspark.drafters.translation.vocabulary import TranslationVocabulary
 from dspark.models.segments import Logits
-from dspark.sampling.dyadic import Int32s, top_indices
+from dspark.sampling.apportionment import top_indices
+from dspark.sampling.row import Int32s
 
 MAX_HEALED_TOKENS = 3
 """The maximum number of the drafter's last tokens that token healing may replace."""

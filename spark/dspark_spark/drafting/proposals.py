@@ -13,8 +13,9 @@ from msgspec import Struct
 
 from dspark.sampling.audit import AuditPlan, AuditReport, audit_rows
 from dspark.sampling.dense import validate_dense_reply
-from dspark.sampling.dyadic import Float32s, Int32s, OneHotRows, ProposalRow, RowError, RowFault, validate_reply
+from dspark.sampling.dyadic import OneHotRows, validate_reply
 from dspark.sampling.philox import Keys
+from dspark.sampling.row import Float32s, Int32s, ProposalRow, RowError, RowFault
 from dspark_proto import CONFIDENCE_MAX, ProposalReady, SupportPolicy
 
 # These are made once, because parsing a dtype is slower than checking a row.

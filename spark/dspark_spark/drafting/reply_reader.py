@@ -13,8 +13,9 @@ from collections.abc import Sequence
 from msgspec import Struct
 
 from dspark.sampling.audit import AuditPlan, validate_and_audit_all
-from dspark.sampling.dyadic import OneHotRows, RowError
+from dspark.sampling.dyadic import OneHotRows
 from dspark.sampling.philox import Domain
+from dspark.sampling.row import RowError
 from dspark_proto import ProposalReady
 from dspark_spark.drafting.leases import DraftRequest
 from dspark_spark.drafting.proposals import Proposal, RowTable, audit_proposal, read_proposal, read_tokens

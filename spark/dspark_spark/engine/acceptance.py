@@ -14,10 +14,10 @@ from collections import abc
 
 from dspark.models.segments import Logits
 from dspark.sampling.block_verification import verify_block
-from dspark.sampling.dyadic import Int64s
 from dspark.sampling.grammar import GrammarError
 from dspark.sampling.logit_edits import BlockStates
 from dspark.sampling.processors import LogitsError, NothingLeftError, greedy_token, target_row
+from dspark.sampling.row import Int64s
 from dspark.sampling.tickets import one_hot_tickets
 from dspark.sampling.verify import sample_target_only, verify_greedy, verify_match, verify_ratio
 from dspark.startup.speculative import RejectionMethod

@@ -19,7 +19,7 @@ from dspark.models.engines.shares import RankShare
 from dspark.models.saved import Saved
 from dspark.models.segments import ForwardResult, Logits, SavingTarget, Segment, Target
 from dspark.parallel.group import RankGroup
-from dspark.sampling.dyadic import Int64s
+from dspark.sampling.row import Int64s
 from dspark.sampling.target_shards import ShardError, VocabularyShards
 from dspark_spark.ranks import plans, stored_shares
 from dspark_spark.ranks.cache_leader import CacheHandle, CacheLeader

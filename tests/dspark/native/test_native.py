@@ -12,10 +12,11 @@ from dspark.sampling.apportionment import allocate, softmax64, top_indices
 from dspark.sampling.audit import AuditPlan, audit_rows
 from dspark.sampling.block_verification import VerificationBranch
 from dspark.sampling.dense import dense_row, pack_dense_rows, validate_dense_reply
-from dspark.sampling.dyadic import MASS, ProposalRow, RowError, draw, pack_rows, sparse_row, validate_reply
+from dspark.sampling.dyadic import draw, pack_rows, sparse_row, validate_reply
 from dspark.sampling.exponential import exponentiate
 from dspark.sampling.philox import Domain, Keys
 from dspark.sampling.processors import LogitsError, SamplingPolicy, target_row
+from dspark.sampling.row import MASS, ProposalRow, RowError
 from dspark.sampling.tickets import STANDARD, TOTAL, TicketError, one_hot_tickets, target_tickets
 from tests.support.processed_logits import process
 

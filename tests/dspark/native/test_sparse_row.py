@@ -5,7 +5,8 @@ import pytest
 
 from dspark import native
 from dspark.native import kernels
-from dspark.sampling.dyadic import RowError, sparse_row
+from dspark.sampling.dyadic import sparse_row
+from dspark.sampling.row import RowError
 
 pytestmark = [
     pytest.mark.system,

@@ -2,10 +2,10 @@
 
 import numpy as np
 
-from dspark.sampling.dyadic import Int64s, ProposalRow, draw, sparse_row
-from dspark.sampling.philox import Domain
+from dspark.sampling.dyadic import draw, sparse_row
+from dspark.sampling.philox import Domain, Keys
 from dspark.sampling.processors import SamplingPolicy, target_row
-from dspark.sampling.verify import Keys
+from dspark.sampling.row import Int64s, ProposalRow
 
 
 def make_round(seed: int, vocab: int, depth: int, keys: Keys) -> tuple[list[Int64s], list[ProposalRow], list[int]]:

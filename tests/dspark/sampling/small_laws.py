@@ -5,7 +5,7 @@ from fractions import Fraction
 
 import numpy as np
 
-from dspark.sampling.dyadic import ProposalRow
+from dspark.sampling.row import ProposalRow
 from dspark.sampling.tickets import TicketGrid
 from dspark.sampling.verify import verify_ratio
 from tests.lab.oracle import Prefix, SequenceDistribution

@@ -9,8 +9,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from dspark.sampling.audit import AuditPlan, AuditReport, DrawAudit, audit_draw, audit_rows
-from dspark.sampling.dyadic import MASS, ProposalRow, draw, greedy_row, pack_rows, sparse_row, validate_reply
+from dspark.sampling.dyadic import draw, greedy_row, pack_rows, sparse_row, validate_reply
 from dspark.sampling.philox import Domain, Keys
+from dspark.sampling.row import MASS, ProposalRow
 from tests.lab import oracle
 
 VOCAB, SUPPORT, DEPTH, ANCHOR = 300, 16, 6, 40

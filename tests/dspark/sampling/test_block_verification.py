@@ -8,10 +8,11 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from dspark.sampling.block_verification import VerificationBranch, verify_block
-from dspark.sampling.dyadic import MASS, Int64s, ProposalRow, RowError, RowFault, greedy_row
-from dspark.sampling.philox import Domain
+from dspark.sampling.dyadic import greedy_row
+from dspark.sampling.philox import Domain, Keys
+from dspark.sampling.row import MASS, Int64s, ProposalRow, RowError, RowFault
 from dspark.sampling.tickets import STANDARD, TOTAL, ResidualIdentityError, TicketError, TicketGrid, one_hot_tickets
-from dspark.sampling.verify import Keys, LastTokenKind, RoundVerdict, verify_ratio
+from dspark.sampling.verify import LastTokenKind, RoundVerdict, verify_ratio
 from tests.dspark.sampling.given_rounds import Recorder, make_round
 from tests.lab import oracle
 from tests.lab.proof.block_steps import expected_accepted, production_block

@@ -8,21 +8,11 @@ import numpy as np
 import pytest
 
 from dspark import native
+from dspark.sampling.apportionment import allocate, softmax64
 from dspark.sampling.dense import dense_row, pack_dense_rows, validate_dense_reply
-from dspark.sampling.dyadic import (
-    MASS,
-    Float32s,
-    Int32s,
-    ProposalRow,
-    RowError,
-    RowFault,
-    allocate,
-    draw,
-    greedy_row,
-    softmax64,
-    sparse_row,
-)
+from dspark.sampling.dyadic import draw, greedy_row, sparse_row
 from dspark.sampling.philox import Domain
+from dspark.sampling.row import MASS, Float32s, Int32s, ProposalRow, RowError, RowFault
 from dspark.sampling.tickets import STANDARD, residual, target_tickets
 from dspark.sampling.verify import LastTokenKind, RoundVerdict, verify_ratio
 from tests.lab import oracle

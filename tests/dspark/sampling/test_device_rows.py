@@ -5,8 +5,9 @@ import pytest
 import torch
 
 from dspark.sampling import device_rows
-from dspark.sampling.dyadic import MASS, draw, sparse_row
+from dspark.sampling.dyadic import draw, sparse_row
 from dspark.sampling.exponential import exponentiate
+from dspark.sampling.row import MASS
 from tests.lab.fake_cuda import FakeCuda
 
 

@@ -4,7 +4,8 @@ import numpy as np
 import pytest
 
 from dspark.sampling.draft_shards import merge_top_k
-from dspark.sampling.dyadic import RowError, sparse_row
+from dspark.sampling.dyadic import sparse_row
+from dspark.sampling.row import RowError
 from dspark.sampling.target_shards import VocabularyShards
 from tests.lab.local_group import LocalGroup
 

@@ -9,19 +9,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from dspark import native
-from dspark.sampling.dyadic import (
-    MASS,
-    Float64s,
-    ProposalRow,
-    RowError,
-    RowFault,
-    allocate,
-    draw,
-    greedy_row,
-    softmax64,
-    sparse_row,
-    top_indices,
-)
+from dspark.sampling.apportionment import allocate, softmax64, top_indices
+from dspark.sampling.dyadic import draw, greedy_row, sparse_row
+from dspark.sampling.row import MASS, Float64s, ProposalRow, RowError, RowFault
 from tests.lab import oracle
 
 

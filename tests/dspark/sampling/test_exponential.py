@@ -7,8 +7,8 @@ import numpy as np
 import pytest
 
 from dspark import native
-from dspark.sampling.dyadic import Float64s
 from dspark.sampling.exponential import LOWEST, exponentiate
+from dspark.sampling.row import Float64s
 
 NUMPY = native.LibraryChoice(None, "a test")
 LN2 = float(np.log(2))

@@ -11,9 +11,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from dspark.sampling.dyadic import Int64s, ProposalRow, draw
+from dspark.sampling.dyadic import draw
 from dspark.sampling.philox import POSITION_NOISE_ROUND, Domain, Keys
 from dspark.sampling.processors import SamplingPolicy, target_row
+from dspark.sampling.row import Int64s, ProposalRow
 from dspark.sampling.tickets import STANDARD, TOTAL, TicketGrid, one_hot_tickets
 from dspark.sampling.verify import (
     Draws,

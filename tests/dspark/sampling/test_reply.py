@@ -8,17 +8,8 @@ import pytest
 import torch
 
 from dspark import native
-from dspark.sampling.dyadic import (
-    MASS,
-    Float32s,
-    Int32s,
-    RowError,
-    RowFault,
-    draw,
-    pack_rows,
-    sparse_row,
-    validate_reply,
-)
+from dspark.sampling.dyadic import draw, pack_rows, sparse_row, validate_reply
+from dspark.sampling.row import MASS, Float32s, Int32s, RowError, RowFault
 
 VOCAB, DEPTH, SUPPORT = 100, 3, 8
 

@@ -12,7 +12,7 @@ from dspark import native
 from dspark.models.engines.llama_cpp import library
 from dspark.models.engines.llama_cpp.library.binding import load_api
 from dspark.models.engines.llama_cpp.tokenizer import LlamaCppTokenizer
-from dspark.sampling.dyadic import softmax64
+from dspark.sampling.apportionment import softmax64
 from dspark.sampling.processors import target_row
 from dspark.sampling.tickets import TOTAL
 from dspark_spark.engine.api import GenerateRequest

@@ -10,11 +10,12 @@ from hypothesis import strategies as st
 
 from dspark.sampling import group_verification
 from dspark.sampling.block_verification import verify_block
-from dspark.sampling.dyadic import Float32s, draw, sparse_row
+from dspark.sampling.dyadic import draw, sparse_row
 from dspark.sampling.group_verification import ShardedRound, verify_rounds
 from dspark.sampling.logit_edits import BlockStates, LogitEdits, first_state
 from dspark.sampling.philox import Keys
 from dspark.sampling.processors import SamplingPolicy, target_row
+from dspark.sampling.row import Float32s
 from dspark.sampling.target_shards import (
     EditLogits,
     FindCandidates,

@@ -8,8 +8,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from dspark.sampling.dyadic import MASS, ProposalRow, allocate, greedy_row, softmax64, sparse_row
+from dspark.sampling.apportionment import allocate, softmax64
+from dspark.sampling.dyadic import greedy_row, sparse_row
 from dspark.sampling.processors import SamplingPolicy, target_row
+from dspark.sampling.row import MASS, ProposalRow
 from dspark.sampling.tickets import (
     STANDARD,
     TOTAL,

@@ -5,10 +5,11 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from dspark.sampling.dyadic import MASS, Int64s, RowError, RowFault, draw, greedy_row, sparse_row
-from dspark.sampling.philox import Domain
+from dspark.sampling.dyadic import draw, greedy_row, sparse_row
+from dspark.sampling.philox import Domain, Keys
+from dspark.sampling.row import MASS, Int64s, RowError, RowFault
 from dspark.sampling.tickets import STANDARD, TOTAL, ResidualIdentityError, one_hot_tickets
-from dspark.sampling.verify import Keys, LastTokenKind, RoundVerdict, sample_target_only, verify_greedy, verify_ratio
+from dspark.sampling.verify import LastTokenKind, RoundVerdict, sample_target_only, verify_greedy, verify_ratio
 from tests.dspark.sampling.given_rounds import Recorder, make_round
 from tests.lab import oracle
 

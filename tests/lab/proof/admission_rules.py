@@ -20,7 +20,7 @@ from itertools import product
 
 import numpy as np
 
-from dspark.sampling.dyadic import ProposalRow
+from dspark.sampling.row import ProposalRow
 from dspark.sampling.stopping_rules import (
     EarlyStop,
     FixedBudget,

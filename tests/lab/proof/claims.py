@@ -10,8 +10,8 @@ from dataclasses import dataclass
 from fractions import Fraction
 from typing import Protocol
 
-from dspark.sampling.dyadic import RowError
 from dspark.sampling.grammar import GrammarError
+from dspark.sampling.row import RowError
 from dspark.sampling.tickets import ResidualIdentityError, TicketError
 from tests.lab.local_group import GroupError
 from tests.lab.oracle import Prefix, SequenceDistribution

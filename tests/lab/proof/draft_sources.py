@@ -26,8 +26,8 @@ from dspark.drafters.kind import DraftChain, DraftPolicy, tree_drafter_of
 from dspark.drafters.small_model.contexts import ModelContexts
 from dspark.drafters.small_model.drafter import ModelDrafter
 from dspark.models.segments import ForwardResult, Segment
-from dspark.sampling.dyadic import MASS, ProposalRow
 from dspark.sampling.philox import Domain, Keys
+from dspark.sampling.row import MASS, ProposalRow
 from dspark.startup.speculative import PromptLookupSettings
 from dspark_proto import CONFIDENCE_MAX, Lane
 from dspark_spark.engine.prompt_lookup import choice

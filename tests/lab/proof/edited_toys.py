@@ -19,9 +19,9 @@ from functools import cache
 import numpy as np
 
 from dspark.sampling.dry import DryPenalty
-from dspark.sampling.dyadic import Int64s
 from dspark.sampling.logit_edits import BlockStates, EditState, LogitEdits, first_state
 from dspark.sampling.processors import SamplingPolicy
+from dspark.sampling.row import Int64s
 from dspark.sampling.tickets import target_tickets
 from dspark.sampling.verify import Draws, RoundVerdict, verify_ratio
 from tests.lab import oracle

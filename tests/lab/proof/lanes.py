@@ -7,8 +7,8 @@ It never serves.
 
 from collections.abc import Callable
 
-from dspark.sampling.dyadic import Int64s
 from dspark.sampling.philox import Domain
+from dspark.sampling.row import Int64s
 from dspark.sampling.tickets import accepts, pick
 from dspark.sampling.verify import Draws, LastTokenKind, RoundVerdict, sample_target_only, verify_greedy, verify_match
 from tests.lab.proof.toys import Case, Step

@@ -22,8 +22,8 @@ import numpy as np
 
 from dspark.sampling import verify
 from dspark.sampling.block_verification import verify_block
-from dspark.sampling.dyadic import Int64s, ProposalRow
 from dspark.sampling.philox import Domain, Keys
+from dspark.sampling.row import Int64s, ProposalRow
 from dspark.sampling.tickets import STANDARD, TOTAL, TicketGrid, residual
 from dspark.sampling.verify import RoundVerdict
 from tests.lab.proof.chi_square import ImpossibleError, Outcome, chi_square, z_test

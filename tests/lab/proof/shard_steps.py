@@ -17,11 +17,11 @@ import msgspec
 import numpy as np
 
 from dspark.sampling.collectives import SamplingRankGroup
-from dspark.sampling.dyadic import Float32s, Int64s
 from dspark.sampling.group_verification import ShardedRound, TicketsAt, verify_rounds
 from dspark.sampling.logit_edits import BlockStates, EditState
 from dspark.sampling.philox import Domain
 from dspark.sampling.processors import SamplingPolicy
+from dspark.sampling.row import Float32s, Int64s
 from dspark.sampling.target_shards import LogitShard, Query, VocabularyShards
 from dspark.sampling.tickets import TOTAL, accepts
 from dspark.sampling.verify import Draws, LastTokenKind, RoundVerdict, verify_ratio

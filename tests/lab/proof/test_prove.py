@@ -16,8 +16,8 @@ import pytest
 
 from dspark.errors import UserError
 from dspark.sampling import group_verification
-from dspark.sampling.dyadic import MASS, ProposalRow
 from dspark.sampling.philox import Domain, Keys
+from dspark.sampling.row import MASS, ProposalRow
 from dspark.sampling.tickets import TOTAL
 from dspark.sampling.verify import Draws, LastTokenKind, RoundVerdict, sample_target_only
 from dspark_spark.engine.cache.prefix_cache import PrefixCache

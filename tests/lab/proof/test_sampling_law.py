@@ -12,9 +12,10 @@ from itertools import pairwise, product
 import numpy as np
 import pytest
 
-from dspark.sampling.dyadic import Int64s, ProposalRow, draw, pack_rows, sparse_row, validate_reply
+from dspark.sampling.dyadic import draw, pack_rows, sparse_row, validate_reply
 from dspark.sampling.philox import Domain, Keys
 from dspark.sampling.processors import SamplingPolicy, target_row
+from dspark.sampling.row import Int64s, ProposalRow
 from dspark.sampling.tickets import TOTAL, accepts, pick, residual
 from dspark.sampling.verify import LastTokenKind, RoundVerdict, verify_ratio
 

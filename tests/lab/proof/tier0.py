@@ -15,8 +15,8 @@ from copy import replace
 from fractions import Fraction
 from functools import partial
 
-from dspark.sampling.dyadic import RowError, RowFault
 from dspark.sampling.processors import SamplingPolicy
+from dspark.sampling.row import RowError, RowFault
 from dspark.sampling.stopping_rules import EarlyStop, FixedBudget, StoppingRule
 from dspark.sampling.tickets import STANDARD
 from tests.lab import oracle

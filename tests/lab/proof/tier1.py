@@ -15,21 +15,13 @@ import numpy as np
 
 from dspark import native
 from dspark.native import LibraryChoice
+from dspark.sampling.apportionment import softmax64
 from dspark.sampling.audit import audit_draw
 from dspark.sampling.dense import dense_row, pack_dense_rows, validate_dense_reply
-from dspark.sampling.dyadic import (
-    MASS,
-    Float32s,
-    Int64s,
-    ProposalRow,
-    draw,
-    pack_rows,
-    softmax64,
-    sparse_row,
-    validate_reply,
-)
+from dspark.sampling.dyadic import draw, pack_rows, sparse_row, validate_reply
 from dspark.sampling.philox import Domain, Keys
 from dspark.sampling.processors import SamplingPolicy, target_row
+from dspark.sampling.row import MASS, Float32s, Int64s, ProposalRow
 from dspark.sampling.target_shards import VocabularyShards
 from dspark.sampling.tickets import STANDARD, TOTAL, accepts
 from dspark.sampling.verify import sample_target_only

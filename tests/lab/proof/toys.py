@@ -18,9 +18,10 @@ from functools import cache
 
 import numpy as np
 
-from dspark.sampling.dyadic import Int64s, ProposalRow, allocate, softmax64, top_indices
+from dspark.sampling.apportionment import allocate, softmax64, top_indices
 from dspark.sampling.philox import Domain
 from dspark.sampling.processors import SamplingPolicy
+from dspark.sampling.row import Int64s, ProposalRow
 from dspark.sampling.tickets import TicketGrid, target_tickets
 from dspark.sampling.verify import Draws, RoundVerdict, verify_ratio
 from tests.lab import oracle

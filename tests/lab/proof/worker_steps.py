@@ -12,18 +12,10 @@ from fractions import Fraction
 
 import numpy as np
 
+from dspark.sampling.apportionment import allocate, softmax64
 from dspark.sampling.dense import validate_dense_reply
-from dspark.sampling.dyadic import (
-    MASS,
-    Float32s,
-    Int32s,
-    ProposalRow,
-    RowError,
-    RowFault,
-    allocate,
-    softmax64,
-    validate_reply,
-)
+from dspark.sampling.dyadic import validate_reply
+from dspark.sampling.row import MASS, Float32s, Int32s, ProposalRow, RowError, RowFault
 from tests.lab.oracle import Prefix
 from tests.lab.proof.toys import Toy, drawn_from_the_row
 

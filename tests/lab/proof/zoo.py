@@ -13,8 +13,9 @@ from functools import lru_cache
 
 import numpy as np
 
-from dspark.sampling.dyadic import Int64s, ProposalRow, allocate
+from dspark.sampling.apportionment import allocate
 from dspark.sampling.philox import Domain
+from dspark.sampling.row import Int64s, ProposalRow
 from dspark.sampling.tickets import accepts, pick, residual
 from dspark.sampling.verify import Draws, LastTokenKind, RoundVerdict
 from tests.lab.proof.toys import Case, Step, production

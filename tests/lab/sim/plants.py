@@ -23,8 +23,8 @@ from dspark.parallel.connection import RankConnection
 from dspark.parallel.group import RankGroup
 from dspark.parallel.heartbeats import Heartbeats
 from dspark.sampling.audit import AuditPlan
-from dspark.sampling.dyadic import MASS, ProposalRow
 from dspark.sampling.philox import Keys
+from dspark.sampling.row import MASS, ProposalRow
 from dspark_proto import Key, Lease, SlotState, StepItem, body_checksum, crc32c
 from dspark_proto.drafter import credit as drafter_credit
 from dspark_proto.drafter import rounds as drafter_rounds

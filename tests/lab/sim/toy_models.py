@@ -14,8 +14,8 @@ from struct import Struct
 
 import numpy as np
 
-from dspark.sampling.dyadic import MASS, ProposalRow
 from dspark.sampling.processors import SamplingPolicy, target_row
+from dspark.sampling.row import MASS, ProposalRow
 from dspark.sampling.tickets import TOTAL
 from dspark_proto import Buffer
 

@@ -6,8 +6,9 @@ from functools import cached_property
 import numpy as np
 import torch
 
-from dspark.sampling.dyadic import MASS, ProposalRow, greedy_row, sparse_row
+from dspark.sampling.dyadic import greedy_row, sparse_row
 from dspark.sampling.processors import SamplingPolicy, target_row
+from dspark.sampling.row import MASS, ProposalRow
 
 DEPTH = 3
 FILLER = 0

@@ -18,7 +18,9 @@ from unittest import mock
 import numpy as np
 import torch
 
-from dspark.sampling.dyadic import MASS, draw, softmax64
+from dspark.sampling.apportionment import softmax64
+from dspark.sampling.dyadic import draw
+from dspark.sampling.row import MASS
 from dspark.sampling.tickets import TOTAL, residual
 from dspark.sampling.verify import verify_greedy
 from dspark_spark.drafting.proposals import Proposal

@@ -6,7 +6,8 @@ import numpy as np
 import pytest
 
 from dspark.sampling.audit import AuditPlan
-from dspark.sampling.dyadic import MASS, OneHotRows, RowError, greedy_row, pack_rows
+from dspark.sampling.dyadic import OneHotRows, greedy_row, pack_rows
+from dspark.sampling.row import MASS, RowError
 from dspark_spark.drafting.proposals import read_proposal
 
 VOCAB, TOKENS = 300, [7, 0, 299]

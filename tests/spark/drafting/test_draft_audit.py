@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from dspark.sampling.dyadic import ProposalRow
 from dspark.sampling.philox import Keys
+from dspark.sampling.row import ProposalRow
 from dspark_proto import MessageType
 from dspark_spark.drafting.draft_link import DraftLink
 from dspark_spark.drafting.leases import DraftRound

@@ -7,9 +7,10 @@ from typing import Any
 import numpy as np
 import pytest
 
-from dspark.sampling.dyadic import MASS, Float32s, draw, sparse_row
+from dspark.sampling.dyadic import draw, sparse_row
 from dspark.sampling.philox import Domain
 from dspark.sampling.processors import LogitsError
+from dspark.sampling.row import MASS, Float32s
 from dspark.sampling.tickets import STANDARD, TOTAL, target_tickets
 from dspark.startup.speculative import RejectionMethod
 from dspark_proto import Lane
