@@ -184,7 +184,7 @@ def tiny_endpoint(packed_pair: TinyPair, tiny_worker: LocalWorker) -> Iterator[R
 def run_endpoint(pair: TinyPair, worker: str | None, speculative: str) -> Iterator[RunningEndpoint]:
     from dspark.startup.settings import ModelOptions
     from dspark_spark.engine.async_engine import EngineBridge
-    from dspark_spark.http import EndpointSettings, build_app, make_server
+    from dspark_spark.http import EndpointServer, EndpointSettings, build_app
     from tests.support.servers import build_spark
 
     machine = ModelOptions(str(pair.target), "cpu", "fp32", 1, 4, 256)
@@ -198,7 +198,7 @@ def run_endpoint(pair: TinyPair, worker: str | None, speculative: str) -> Iterat
         listening.set()
 
     app = build_app(bridge, spark.tokenizer, spark.metrics, EndpointSettings())
-    server = make_server(app, "127.0.0.1", 0, on_listening=on_listening)
+    server = EndpointServer(app, "127.0.0.1", 0, on_listening=on_listening)
     spark.engine.start()
     if spark.engine.link is not None:
         assert spark.engine.link.wait_up(20), spark.engine.link.last_error

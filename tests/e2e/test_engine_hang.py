@@ -76,12 +76,12 @@ def test_a_slow_load_is_no_hang_and_a_stuck_pass_is_one(packed_pair):
 
 BLOCKED_LOOP_PROGRAM = """
 import time
-from dspark_spark.http import serve
+from dspark_spark.http import EndpointServer
 
 async def blocking_app(scope, receive, send):
     time.sleep(600)
 
-serve(blocking_app, "127.0.0.1", 0, on_listening=lambda port: print(port, flush=True))
+EndpointServer(blocking_app, "127.0.0.1", 0, on_listening=lambda port: print(port, flush=True)).run_with_watchdog()
 """
 
 

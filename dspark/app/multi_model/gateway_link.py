@@ -78,7 +78,7 @@ class GatewayLink:
     def serve(self, app: ASGIApp, is_alive: Callable[[], bool], on_signal: Callable[[], None]) -> None:
         """Answer the gateway until a signal. This is the model server's `Transport`."""
         # These imports load numpy, which must not happen before its thread count is set.
-        from dspark_spark.http import serve
+        from dspark_spark.http import EndpointServer
         from dspark_spark.http.connection import ConnectionLimits, choose_max_connections
         from dspark_spark.http.middleware import access_record
         from dspark_spark.requests.errors import ApiError
@@ -97,7 +97,7 @@ class GatewayLink:
             link.send(link.ChildEvent.READY)
             self._send({"port": port})
 
-        serve(
+        EndpointServer(
             guarded_app,
             LOOPBACK,
             0,  # any free port
@@ -107,7 +107,7 @@ class GatewayLink:
             is_alive=is_alive,
             on_signal=on_signal,
             limits=ConnectionLimits(self._http.client_timeout, max_connections=choose_max_connections(_NO_LIMIT)),
-        )
+        ).run_with_watchdog()
 
     def _send(self, message: Mapping[str, object]) -> None:
         os.write(self._output_descriptor, f"{json.dumps(message)}\n".encode())

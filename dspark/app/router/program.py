@@ -27,7 +27,7 @@ from dspark.process.health import event_loop_watch
 from dspark.process.memory import garbage
 from dspark.process.output import logs, streams
 from dspark.startup.settings import HttpOptions
-from dspark_spark.http import EndpointServer, EndpointSettings, make_server
+from dspark_spark.http import EndpointServer, EndpointSettings
 from dspark_spark.http.connection import ConnectionLimits, choose_max_connections
 from dspark_spark.requests import router_protocol
 
@@ -107,7 +107,7 @@ def _open_ports(args: argparse.Namespace, fleet: ReplicaFleet) -> tuple[list[soc
 def _make_server(args: argparse.Namespace, fleet: ReplicaFleet, settings: EndpointSettings) -> EndpointServer:
     # Each request also has a connection to a replica.
     max_connections = choose_max_connections(args.max_requests, files_per_connection=2)
-    return make_server(
+    return EndpointServer(
         routes.build_app(fleet, settings),
         args.host,
         args.port,
@@ -127,7 +127,7 @@ async def _serve(args: argparse.Namespace, secret: str) -> None:
 
     with ExitStack() as until_signal, event_loop_watch.exiting_if_hung(), garbage.freeze_existing_objects():
         metrics_app = routes.build_metrics_app(fleet, Path(args.folder))
-        metrics_server = make_server(metrics_app, args.host, args.metrics_port, limits=_METRICS_LIMITS)
+        metrics_server = EndpointServer(metrics_app, args.host, args.metrics_port, limits=_METRICS_LIMITS)
         for listener in metrics_listeners:
             until_signal.callback((await loop.create_server(metrics_server.make_connection, sock=listener)).close)
         for listener in listeners:  # a supervisor announces the endpoint as soon as the control socket answers

@@ -418,7 +418,7 @@ def listen(
     app: ASGIApp, endpoint: BoundEndpoint, model: str, is_alive: Callable[[], bool], notes: Sequence[str] = ()
 ) -> None:
     """Print the ready lines, and serve `app` on the endpoint's sockets until a signal."""
-    from dspark_spark.http import serve
+    from dspark_spark.http import EndpointServer
     from dspark_spark.http.connection import ConnectionLimits, choose_max_connections
     from dspark_spark.requests import router_protocol
 
@@ -446,13 +446,12 @@ def listen(
     port = ports.bound_port(endpoint.sockets)
     ports.allow_restart(endpoint.sockets)
     try:
-        # `serve` installs its own signal handlers. After a signal, later signals must not interrupt the clean-up.
+        # The server installs its own signal handlers. After a signal, later signals must not interrupt the clean-up.
         with interrupts.ignored(for_good=lambda: signalled):
-            serve(
+            EndpointServer(
                 app,
                 endpoint.http.host,
                 port,
-                sockets=endpoint.sockets,
                 on_listening=on_listening,
                 drain_s=endpoint.http.shutdown_timeout,
                 is_alive=is_alive,
@@ -461,7 +460,7 @@ def listen(
                 router_secret=os.environ.get(router_protocol.SECRET_VARIABLE),
                 inherited_port=ports.read_inherited_port(),
                 limits=ConnectionLimits(endpoint.http.client_timeout, max_connections=max_connections),
-            )
+            ).run_with_watchdog(endpoint.sockets)
     except OSError as error:
         if error.errno != errno.EADDRINUSE:
             raise

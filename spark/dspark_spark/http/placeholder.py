@@ -12,7 +12,7 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 
 from dspark.process.access.origins import origin_pattern
 from dspark_spark.http.cross_origin import CorsPreflights, OriginHeaders
-from dspark_spark.http.server import make_server
+from dspark_spark.http.server import EndpointServer
 from dspark_spark.requests.errors import json_response, unavailable
 
 
@@ -50,7 +50,7 @@ class PlaceholderServer:
             return
         self._before_listening()
         self.is_serving = True
-        server = make_server(self._app, host="", port=0, drain_s=0.1, is_alive=lambda: self.is_serving)
+        server = EndpointServer(self._app, host="", port=0, drain_s=0.1, is_alive=lambda: self.is_serving)
         listeners = [listener.dup() for listener in self._sockets]  # uvicorn closes the sockets that it gets
         self._thread = threading.Thread(target=server.run, args=(listeners,), daemon=True)
         self._thread.start()

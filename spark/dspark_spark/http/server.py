@@ -1,8 +1,8 @@
 """Runs the HTTP server (uvicorn with httptools, and uvloop where the system has it), and shuts it down gracefully.
 
 The first SIGTERM or SIGINT starts a *drain*: running requests may finish, for at most `drain_s` seconds. A second
-signal ends them at once. Either way `serve` returns, and the process can exit with status 0. Requests that are cut off
-get their API's error, so they end in the usual way and no log fills with cancelled tasks.
+signal ends them at once. Either way the server returns, and the process can exit with status 0. Requests that are cut
+off get their API's error, so they end in the usual way and no log fills with cancelled tasks.
 
 The server also drains and returns when its engine has died. A supervisor then sees a process that has ended, instead of
 one that answers 503 for ever.
@@ -30,9 +30,6 @@ from dspark_spark.http.shutdown import SCOPE_KEY, OpenGenerations
 
 logger = logging.getLogger(__name__)
 
-OnListening = Callable[[int], None]
-IsAlive = Callable[[], bool]
-
 ERROR_EVENT_TIMEOUT_S = 1.0
 """How long interrupted requests may take to send their errors, before their connections are closed."""
 DISCONNECT_TIMEOUT_S = 2.0
@@ -47,41 +44,81 @@ systemd signals the router at the same time, and the router then still forwards 
 """
 
 
-def _always_alive() -> bool:
-    return True
-
-
 class EndpointServer(uvicorn.Server):
-    """uvicorn's server, with the drain that the module describes, and a callback once the port is open."""
+    """uvicorn's server, with the drain that the module describes, and a callback once the port is open.
+
+    The server ends at a signal, once `should_exit` is set, or when `is_alive` returns False.
+    With `tls` it speaks HTTPS. With `router_secret`, a router can encrypt its connections to the server.
+    """
 
     def __init__(
         self,
-        config: uvicorn.Config,
-        on_listening: OnListening | None,
-        drain_s: float,
-        is_alive: IsAlive,
-        generations: OpenGenerations,
+        app: ASGIApp,
+        host: str,
+        port: int,
+        *,
+        on_listening: Callable[[int], None] | None = None,
+        drain_s: float = 30.0,
+        is_alive: Callable[[], bool] = lambda: True,
+        limits: ConnectionLimits | None = None,
+        tls: ssl.SSLContext | None = None,
+        router_secret: str | None = None,
+        on_signal: Callable[[], None] = lambda: None,
+        interruption: threading.Event | None = None,
+        inherited_port: int | None = None,
     ) -> None:
+        self._generations = OpenGenerations()
+        router_tls = tls_context(router_secret.encode(), "tls router", is_server=True) if router_secret else None
+        protocol = partial(LimitedConnection, limits or ConnectionLimits(), tls, router_tls)
+        config = uvicorn.Config(
+            _prepare_for_shutdown(app, self._generations),
+            host=host,
+            port=port,
+            http=cast(type[asyncio.Protocol], protocol),
+            loop=system.EVENT_LOOP,
+            ws="none",
+            lifespan="off",
+            log_config=None,  # its lines go to the log of the process
+            log_level="warning",
+            access_log=False,
+            server_header=False,
+            # Common proxies and client pools keep an idle connection for at most 600 s. The server must keep it longer,
+            # because a request that is written into a closing connection is lost.
+            timeout_keep_alive=620,
+        )
         super().__init__(config)
         self._on_listening = on_listening
         self._drain_s = drain_s
-        self._generations = generations
         self._is_alive = is_alive
-        self.on_signal: Callable[[], None] = lambda: None
-        self.interruption: threading.Event | None = None
+        self._has_router = router_tls is not None
+        self.on_signal = on_signal
+        self.interruption = interruption
         """An event by which the parent process ends the drain. If it is given, a second signal does not end it."""
-        self.has_router = False
-        self.inherited_port: int | None = None
+        self.inherited_port = inherited_port
         """A second port, still held by the server that this one replaces. It is opened as soon as it is free."""
+        self._hang_watchdog: contextlib.ExitStack | None = None
         self._main_loop_task: asyncio.Task[None] | None = None
         self._inherit_port_task: asyncio.Task[None] | None = None
+
+    def run_with_watchdog(self, sockets: list[socket.socket] | None = None) -> None:
+        """Serve in a new event loop until the server ends, and exit the process if that loop hangs.
+
+        `sockets` may be bound in advance. OSError is then raised if another program has started to listen there.
+        Without them, SystemExit is raised if the port cannot be opened.
+        """
+        with contextlib.ExitStack() as self._hang_watchdog:
+            self.run(sockets)
 
     async def startup(self, sockets: list[socket.socket] | None = None) -> None:
         """Open the port, and pass its number to `on_listening`, since port 0 in the configuration picks a free one."""
         await super().startup(sockets)
-        if self.started and self._on_listening is not None:
-            self._on_listening(self.port)
-        if self.started and self.inherited_port is not None:
+        if not self.started:
+            return
+        if self._on_listening is not None:
+            self._on_listening(self.port)  # it prints, which may block, so the watchdog starts afterwards
+        if self._hang_watchdog is not None:
+            self._hang_watchdog.enter_context(event_loop_watch.exiting_if_hung())
+        if self.inherited_port is not None:
             self._inherit_port_task = asyncio.create_task(self._listen_when_free(self.inherited_port))
 
     def make_connection(self) -> asyncio.Protocol:
@@ -118,7 +155,7 @@ class EndpointServer(uvicorn.Server):
 
     async def shutdown(self, sockets: list[socket.socket] | None = None) -> None:
         """Let requests finish until the drain is over or a second signal comes, then end those that are left."""
-        if self.has_router and self.server_state.tasks and self._is_alive():
+        if self._has_router and self.server_state.tasks and self._is_alive():
             await asyncio.sleep(ROUTER_QUEUE_S)
         if self._inherit_port_task is not None:
             self._inherit_port_task.cancel()
@@ -190,87 +227,3 @@ def _prepare_for_shutdown(app: ASGIApp, generations: OpenGenerations) -> ASGIApp
             await app(scope, receive, send)
 
     return call
-
-
-def make_server(
-    app: ASGIApp,
-    host: str,
-    port: int,
-    *,
-    on_listening: OnListening | None = None,
-    drain_s: float = 30.0,
-    is_alive: IsAlive = _always_alive,
-    limits: ConnectionLimits | None = None,
-    tls: ssl.SSLContext | None = None,
-    router_secret: str | None = None,
-) -> EndpointServer:
-    """Return a server that the caller runs in its event loop, with `await server.serve()`.
-
-    The server ends once `server.should_exit` is set, or `is_alive` returns False.
-    With `tls` it speaks HTTPS. With `router_secret`, a router can encrypt its connections to the server.
-    """
-    generations = OpenGenerations()
-    router_tls = tls_context(router_secret.encode(), "tls router", is_server=True) if router_secret else None
-    config = uvicorn.Config(
-        _prepare_for_shutdown(app, generations),
-        host=host,
-        port=port,
-        http=cast(type[asyncio.Protocol], partial(LimitedConnection, limits or ConnectionLimits(), tls, router_tls)),
-        loop=system.EVENT_LOOP,
-        ws="none",
-        lifespan="off",
-        log_config=None,  # its lines go to the log of the process
-        log_level="warning",
-        access_log=False,
-        server_header=False,
-        # Common proxies and client pools keep an idle connection for at most 600 s. The server must keep it longer,
-        # because a request that is written into a closing connection is lost.
-        timeout_keep_alive=620,
-    )
-    server = EndpointServer(config, on_listening, drain_s, is_alive, generations)
-    server.has_router = router_tls is not None
-    return server
-
-
-def serve(
-    app: ASGIApp,
-    host: str,
-    port: int,
-    *,
-    sockets: list[socket.socket] | None = None,
-    on_listening: OnListening | None = None,
-    drain_s: float = 30.0,
-    is_alive: IsAlive = _always_alive,
-    limits: ConnectionLimits | None = None,
-    on_signal: Callable[[], None] = lambda: None,
-    interruption: threading.Event | None = None,
-    inherited_port: int | None = None,
-    router_secret: str | None = None,
-) -> None:
-    """Serve until a signal arrives or `is_alive` returns False. `on_listening` receives the port.
-
-    `sockets` may be bound in advance. OSError is then raised if another program has started to listen there. Without
-    them, SystemExit is raised if the port cannot be opened.
-    """
-    hang_watchdog = contextlib.ExitStack()
-
-    def announce_and_watch(port: int) -> None:
-        if on_listening is not None:
-            on_listening(port)  # it prints, which may block, so the watchdog starts afterwards
-        hang_watchdog.enter_context(event_loop_watch.exiting_if_hung())
-
-    server = make_server(
-        app,
-        host,
-        port,
-        on_listening=announce_and_watch,
-        drain_s=drain_s,
-        is_alive=is_alive,
-        limits=limits,
-        router_secret=router_secret,
-    )
-    server.on_signal = on_signal
-    server.interruption = interruption
-    server.inherited_port = inherited_port
-    with hang_watchdog:
-        server.run(sockets)

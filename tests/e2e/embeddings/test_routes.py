@@ -14,7 +14,7 @@ from dspark.errors import HungError
 from dspark.process.health import progress
 from dspark_spark.engine import embedding_engine
 from dspark_spark.engine.embedding_engine import Embedder, EmbeddingEngine
-from dspark_spark.http import make_server
+from dspark_spark.http import EndpointServer
 from dspark_spark.http.admission import LANGUAGE_MODEL_PATHS
 from dspark_spark.http.embeddings.routes import build_app
 from dspark_spark.monitoring.metrics import ServerMetrics
@@ -52,7 +52,7 @@ async def serving(drain_s=30, **settings):
     )
     engine = EmbeddingEngine(embedder, "tiny", {}, metrics)
     engine.start()
-    server = make_server(
+    server = EndpointServer(
         build_app(engine, TOKENIZER, metrics, endpoint_settings(**settings)), "127.0.0.1", 0, drain_s=drain_s
     )
     running = asyncio.create_task(server.serve())

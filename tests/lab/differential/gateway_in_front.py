@@ -90,9 +90,9 @@ def guard_as_model_server(app, secret):
     gateway._http = HttpOptions()
     gateway._input = mock.Mock()
     gateway._secret = secret.encode()
-    with mock.patch("dspark_spark.http.serve") as serve, mock.patch.object(gateway_link, "link"):
+    with mock.patch("dspark_spark.http.EndpointServer") as server, mock.patch.object(gateway_link, "link"):
         gateway.serve(app, is_alive=lambda: True, on_signal=lambda: None)
-    return serve.call_args.args[0]
+    return server.call_args.args[0]
 
 
 def build_gateway(settings, model_folder, start_model_server):

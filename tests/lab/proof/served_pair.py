@@ -348,12 +348,12 @@ def _observed(observer: Observer) -> Any:
 def _endpoint(spark: LoadedVerifier) -> Iterator[int]:
     """The HTTP endpoint in a thread; its port."""
     from dspark_spark.engine.async_engine import EngineBridge
-    from dspark_spark.http import EndpointSettings, build_app, make_server
+    from dspark_spark.http import EndpointServer, EndpointSettings, build_app
 
     ports: queue.Queue[int] = queue.Queue()
     bridge = EngineBridge(spark.engine, spark.model_name, spark.facts)
     app = build_app(bridge, spark.tokenizer, spark.metrics, EndpointSettings())
-    server = make_server(app, _LOCAL, 0, on_listening=ports.put)
+    server = EndpointServer(app, _LOCAL, 0, on_listening=ports.put)
     thread = threading.Thread(target=server.run, daemon=True)
     thread.start()
     try:

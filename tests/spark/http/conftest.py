@@ -20,8 +20,7 @@ import pytest
 from dspark.sampling.guidance import GrammarCompiler
 from dspark_spark.engine.api import Delta, GenerateRequest, SpeculationStats, TokenLogprob
 from dspark_spark.engine.text import TextStream
-from dspark_spark.http import EndpointSettings, build_app, make_server
-from dspark_spark.http.server import EndpointServer
+from dspark_spark.http import EndpointServer, EndpointSettings, build_app
 from dspark_spark.monitoring.metrics import ServerMetrics
 from tests.support.processes import wait_until
 
@@ -170,7 +169,7 @@ def open_client(url: str) -> httpx.Client:
 def serve_in_thread(app, limits=None, router_secret=None) -> Iterator[tuple[int, EndpointServer]]:
     """Serve `app` on 127.0.0.1 during the block, and yield the port and the server."""
     ports: queue.Queue[int] = queue.Queue()
-    server = make_server(
+    server = EndpointServer(
         app, "127.0.0.1", 0, on_listening=ports.put, drain_s=2, limits=limits, router_secret=router_secret
     )
     thread = threading.Thread(target=server.run, daemon=True)

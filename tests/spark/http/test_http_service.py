@@ -237,7 +237,7 @@ def test_fingerprint_depends_on_the_facts_and_not_on_their_order() -> None:
 
 SERVER_PROGRAM = """
 import asyncio
-from dspark_spark.http import serve
+from dspark_spark.http import EndpointServer
 
 async def slow(scope, receive, send):
     print("asked", flush=True)
@@ -245,7 +245,7 @@ async def slow(scope, receive, send):
     await send({"type": "http.response.start", "status": 200, "headers": []})
     await send({"type": "http.response.body", "body": b"done"})
 
-serve(slow, "127.0.0.1", 0, on_listening=lambda port: print(port, flush=True), drain_s=20)
+EndpointServer(slow, "127.0.0.1", 0, on_listening=lambda port: print(port, flush=True), drain_s=20).run_with_watchdog()
 print("returned", flush=True)
 """
 

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from dspark.startup.settings import HttpOptions
-from dspark_spark.http import EndpointSettings, make_server
+from dspark_spark.http import EndpointServer, EndpointSettings
 
 CHAT = "/v1/chat/completions"
 USER = {"role": "user", "content": "hi"}
@@ -105,4 +105,4 @@ def test_slashes_open_no_path_that_wants_a_key(serve_with: Callable[..., Any], t
 
 def test_idle_connections_outlast_those_of_proxies() -> None:
     """Who closes first must be the proxy: it cannot know of a server's close when it sends the next request."""
-    assert make_server(lambda *_: None, "127.0.0.1", 0).config.timeout_keep_alive > 600
+    assert EndpointServer(lambda *_: None, "127.0.0.1", 0).config.timeout_keep_alive > 600

@@ -8,7 +8,7 @@ import httpx
 import pytest
 from starlette.responses import PlainTextResponse
 
-from dspark_spark.http.server import make_server
+from dspark_spark.http.server import EndpointServer
 from tests.support.processes import wait_until_async
 
 PATIENCE_S = 60
@@ -18,7 +18,7 @@ PATIENCE_S = 60
 async def serving(text, inherited_port=None):
     """Answer every request with `text` during the block, and yield the server."""
     ports = asyncio.Queue()
-    server = make_server(PlainTextResponse(text), "127.0.0.1", 0, on_listening=ports.put_nowait)
+    server = EndpointServer(PlainTextResponse(text), "127.0.0.1", 0, on_listening=ports.put_nowait)
     server.inherited_port = inherited_port
     running = asyncio.create_task(server.serve())
     await asyncio.wait_for(ports.get(), PATIENCE_S)

@@ -15,7 +15,7 @@ import pytest
 
 from dspark.app.router import control, routes
 from dspark.app.router.fleet import ReplicaFleet
-from dspark_spark.http import make_server
+from dspark_spark.http import EndpointServer
 from dspark_spark.requests.router_protocol import SECRET_VARIABLE
 from tests.lab.two_hosts import Machine
 
@@ -78,7 +78,7 @@ def router_in_thread(urls, settings, limits=None, **options):
             started.put((port, server, fleet))
 
         app = routes.build_app(fleet, settings)
-        server = make_server(app, "127.0.0.1", 0, on_listening=on_listening, drain_s=2, limits=limits)
+        server = EndpointServer(app, "127.0.0.1", 0, on_listening=on_listening, drain_s=2, limits=limits)
         await server.serve()
         fleet.set_replicas([])
         await asyncio.sleep(0)  # the links close
