@@ -18,24 +18,3 @@ from .sockets import (
     supports_tcp_maxrt,
     try_set_tcp_option,
 )
-
-__all__ = [
-    "IS_LINUX",
-    "IS_POSIX",
-    "POLLIN",
-    "POLLOUT",
-    "UNIX",
-    "Memory",
-    "allow_rebinding",
-    "anonymous_memory",
-    "c_library",
-    "describe_exposure",
-    "is_same_user",
-    "max_locked_bytes",
-    "open_private",
-    "poll",
-    "send_parts",
-    "socket_error",
-    "supports_tcp_maxrt",
-    "try_set_tcp_option",
-]

@@ -15,25 +15,3 @@ from dspark.models.engines.llama_cpp.library.draft_context import CANDIDATE, NO_
 from dspark.models.engines.llama_cpp.library.model import LlamaWeights
 from dspark.models.engines.llama_cpp.library.user_build import FOLDER_VARIABLE
 from dspark.models.engines.llama_cpp.library.vocabulary import LlamaVocabulary, TokenAttribute
-
-__all__ = [
-    "CANDIDATE",
-    "FOLDER_VARIABLE",
-    "MAX_SEQUENCES",
-    "NO_TOKEN",
-    "PINNED",
-    "SWITCH",
-    "DraftContext",
-    "ImageInput",
-    "LlamaContext",
-    "LlamaVocabulary",
-    "LlamaWeights",
-    "TokenAttribute",
-    "TokenSpan",
-    "cpu_features",
-    "devices",
-    "gpus",
-    "obstacle",
-    "serve_rpc",
-    "version",
-]
