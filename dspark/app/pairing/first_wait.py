@@ -1,7 +1,8 @@
 """Answers HTTP requests with 503 while a starting server waits for the paired machines that its model needs."""
 
-from dataclasses import dataclass
 from typing import TYPE_CHECKING
+
+from msgspec import Struct
 
 from dspark.app.serving.endpoints import BoundEndpoint
 
@@ -9,8 +10,7 @@ if TYPE_CHECKING:
     from dspark_spark.http.placeholder import PlaceholderServer
 
 
-@dataclass(slots=True)
-class FirstWait:
+class FirstWait(Struct):
     """A placeholder HTTP server on the port of `endpoint`. The first `report` starts it, and its /health fails."""
 
     endpoint: BoundEndpoint | None = None

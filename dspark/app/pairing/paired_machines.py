@@ -9,9 +9,10 @@ machine may connect.
 
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager
-from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING
+
+from msgspec import Struct, field
 
 from dspark.app.console import say
 from dspark.app.pairing import borrowing, inviting
@@ -36,8 +37,7 @@ if TYPE_CHECKING:
     from dspark.startup.described_target import DescribedTarget
 
 
-@dataclass(slots=True)
-class PairedMachines:
+class PairedMachines(Struct):
     """The listener to which paired machines connect, and the drafting task that it offers them."""
 
     host: PairingHost

@@ -7,7 +7,8 @@ Guests are identified by their public keys. The caller passes the time, so that 
 
 import math
 from collections.abc import Mapping
-from dataclasses import dataclass
+
+from msgspec import Struct
 
 MIN_RETRY_S = 2.0
 MAX_RETRY_S = 3600.0
@@ -16,8 +17,7 @@ DECLINED_RETRY_S = 600.0
 _BACKOFF_FACTOR = 4
 
 
-@dataclass(slots=True)
-class _GuestBackoff:
+class _GuestBackoff(Struct):
     since_s: float
     wait_s: float
     link_address: str | None

@@ -27,7 +27,8 @@ import math
 from collections import Counter, deque
 from collections.abc import Callable, Collection, Hashable, Mapping, Sequence
 from copy import replace
-from dataclasses import dataclass
+
+from msgspec import Struct
 
 from dspark.app.pairing.compute import explanations
 from dspark.app.pairing.compute.backoffs import GuestBackoffs
@@ -67,8 +68,7 @@ _FETCH_TIME_FRACTION = 0.25
 """The share of a departing guest's remaining time that other guests get for downloads. Copying its KV cache follows."""
 
 
-@dataclass(frozen=True, slots=True)
-class ComputeOffer:
+class ComputeOffer(Struct, frozen=True):
     """A connected guest that offers to compute."""
 
     name: str
@@ -76,8 +76,7 @@ class ComputeOffer:
     """The address of its link, which differs after it has reconnected."""
 
 
-@dataclass(frozen=True, slots=True)
-class _RequestWait:
+class _RequestWait(Struct, frozen=True):
     """A wait that lasts until all of `requests` have finished, or until `until_s`."""
 
     requests: frozenset[Hashable]
@@ -117,16 +116,14 @@ class _PauseGate:
         return not all(wait.is_over(now_s, self._running_requests) for wait in waits)
 
 
-@dataclass(slots=True)
-class _LayoutChange:
+class _LayoutChange(Struct):
     """A pending change of layout. If `layout` is None, the current group only has to end."""
 
     layout: Layout | None
     is_fetched: bool = False
 
 
-@dataclass(slots=True)
-class _CurrentSplit:
+class _CurrentSplit(Struct):
     """The current layout, and the progress of its rebalancing and timing."""
 
     layout: Layout

@@ -20,8 +20,9 @@ import math
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from copy import replace
-from dataclasses import dataclass
 from itertools import combinations
+
+from msgspec import Struct
 
 from dspark.app.pairing.compute import shares
 from dspark.app.pairing.compute.control import MAX_GUESTS, SHARE_PARTS
@@ -58,8 +59,7 @@ _CABLES = {
 """The cables that may be recommended to a user whose link is too slow, with their assumed speeds."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class MeasuredGuest:
+class MeasuredGuest(Struct, frozen=True, kw_only=True):
     """A guest with its measured link and resources. Its speeds are relative to the host's."""
 
     name: str
@@ -91,8 +91,7 @@ class MeasuredGuest:
         return "a larger --memory-gib" if self.is_memory_capped else "more free memory"
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class RankLayout:
+class RankLayout(Struct, frozen=True, kw_only=True):
     """The host and a guest as two tensor-parallel ranks."""
 
     guests: tuple[MeasuredGuest]
@@ -106,8 +105,7 @@ class RankLayout:
         return f"two tensor-parallel ranks with {self.guests[0].name}"
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class StageLayout:
+class StageLayout(Struct, frozen=True, kw_only=True):
     """The guests and then the host as pipeline stages. `layers` has a range for each guest, and last the host's."""
 
     guests: tuple[MeasuredGuest, ...]
@@ -129,8 +127,7 @@ def list_names(machines: Iterable[MeasuredGuest]) -> str:
     return f"{', '.join(others)} and {last}" if others else last
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class LayoutPlanner:
+class LayoutPlanner(Struct, frozen=True, kw_only=True):
     """Chooses a target's layout. With `is_forced`, it uses every guest that it can, even if that is slower."""
 
     sizes: ModelSizes
@@ -455,8 +452,7 @@ def _score_layout(layout: Layout) -> float:
     return layout.speedup.turn * (MIN_TURN_SPEEDUP if has_previous_kind else 1)
 
 
-@dataclass(frozen=True, slots=True)
-class _PipelineTimes:
+class _PipelineTimes(Struct, frozen=True):
     """Predicts the pass times of pipeline stages with these `layers`."""
 
     sizes: ModelSizes

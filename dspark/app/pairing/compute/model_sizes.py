@@ -8,8 +8,9 @@ Compute is counted in *products*: multiplications per token. `position_bytes` is
 from collections import Counter
 from collections.abc import Mapping
 from copy import replace
-from dataclasses import dataclass, field
 from typing import NamedTuple, cast
+
+from msgspec import Struct
 
 from dspark import system
 from dspark.app.pairing.compute.control import SHARE_PARTS
@@ -82,8 +83,7 @@ def _find_common_obstacle(engine: ModelEngine) -> str | None:
     return None
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ModelSizes:
+class ModelSizes(Struct, frozen=True, kw_only=True):
     """The compute, memory, disk space and bandwidth that a target needs."""
 
     costs: ModelCosts
@@ -93,7 +93,7 @@ class ModelSizes:
     """The bytes that each of two ranks sends per token of a pass."""
     stage_bytes_per_token: int
     """The bytes per token that go to a pipeline stage, and again back."""
-    kv_shares_by_parts: Mapping[int, tuple[float, float]] = field(default_factory=dict)
+    kv_shares_by_parts: Mapping[int, tuple[float, float]] = {}
     """The (host, guest) fractions of the KV heads under tensor parallelism, by the guest's sixteenths of the model."""
 
     @classmethod

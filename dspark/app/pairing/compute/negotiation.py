@@ -10,7 +10,8 @@ import threading
 import time
 from collections.abc import Callable
 from contextlib import ExitStack, closing
-from dataclasses import dataclass
+
+from msgspec import Struct
 
 from dspark.app.pairing.compute import control, probes, tls
 from dspark.app.pairing.network.host import GuestState, PairingHost
@@ -26,8 +27,7 @@ NO_DRAFTING = "the plan is to compute with this one"
 """The reason that a guest is told when it is excluded from drafting."""
 
 
-@dataclass(frozen=True, slots=True)
-class PairedGuests:
+class PairedGuests(Struct, frozen=True):
     """A server's paired machines, and the options with which they become its ranks."""
 
     host: PairingHost

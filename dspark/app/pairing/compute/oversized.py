@@ -9,7 +9,8 @@ network is, since there is nothing to fall back to.
 import math
 from collections.abc import Callable
 from copy import replace
-from dataclasses import dataclass
+
+from msgspec import Struct
 
 from dspark.app.console import say
 from dspark.app.pairing.compute import probes
@@ -32,8 +33,7 @@ PATIENCE_S = 120.0
 """How long a server waits for guests if it could also fit the target alone, by pushing other programs into swap."""
 
 
-@dataclass(frozen=True, slots=True)
-class FixedSplit:
+class FixedSplit(Struct, frozen=True):
     """The first layout of an oversized target, with the measurements from which later layouts are chosen."""
 
     layout: Layout

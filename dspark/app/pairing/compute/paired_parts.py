@@ -10,8 +10,9 @@ import threading
 from collections.abc import Iterator
 from concurrent.futures import Future
 from contextlib import contextmanager
-from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
+
+from msgspec import Struct, field
 
 from dspark.app.pairing.compute.engine_access import EngineAccess
 from dspark.app.pairing.compute.layouts import Layout, StageLayout
@@ -33,8 +34,7 @@ logger = logging.getLogger(__name__)
 POLL_INTERVAL_S = 0.2
 
 
-@dataclass(slots=True)
-class GroupDelivery:
+class GroupDelivery(Struct):
     """A new group and its layout, for the loading thread. Without a `layout`, the current group only has to end."""
 
     layout: Layout | None

@@ -11,10 +11,10 @@ import statistics
 import struct
 import time
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
 from typing import NamedTuple, Protocol
 
 import numpy as np
+from msgspec import Struct
 
 from dspark.models.engines.packed.speed_probe import make_probe_weights, measure_products_per_s
 from dspark.models.engines.packed.weights import Panels
@@ -45,8 +45,7 @@ _MATRIX_COUNT = 16
 """The number of matrices of the speed probe. Their 150 MB exceed most CPUs' caches, as a model's weights do."""
 
 
-@dataclass(frozen=True, slots=True)
-class LinkSpeed:
+class LinkSpeed(Struct, frozen=True):
     """A link's round-trip time, and the rate of its slower direction."""
 
     round_trip_s: float
@@ -69,8 +68,7 @@ class MachineSpeed(NamedTuple):
     """Prefill: the multiplications of a weight with a token per second."""
 
 
-@dataclass(frozen=True, slots=True)
-class ProbedPassTimes:
+class ProbedPassTimes(Struct, frozen=True):
     """The durations of a decode pass and of a prefill of `PREFILL_TOKENS`."""
 
     decode_s: float

@@ -13,7 +13,6 @@ import threading
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from copy import replace
-from dataclasses import dataclass
 
 import msgspec
 
@@ -28,8 +27,7 @@ from dspark.startup.memory_use import GIB
 from dspark.startup.settings import ModelOptions
 
 
-@dataclass(frozen=True, slots=True)
-class RankJob:
+class RankJob(msgspec.Struct, frozen=True):
     """The target's path, this machine's resources, and how to connect to rank 0."""
 
     target: str

@@ -11,8 +11,9 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, suppress
-from dataclasses import dataclass
 from pathlib import Path
+
+from msgspec import Struct
 
 from dspark import system
 from dspark.app import systems
@@ -190,8 +191,7 @@ def _describe_part(settings: control.RankSettings | control.StageSettings) -> st
     return f"layers {settings.layers[0]} to {settings.layers[-1]}"
 
 
-@dataclass(slots=True)
-class _LockedTask:
+class _LockedTask(Struct):
     task: Task
     folder: Path
     lock: ExitStack

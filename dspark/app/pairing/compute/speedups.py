@@ -20,9 +20,9 @@ import statistics
 from collections import defaultdict
 from collections.abc import Mapping
 from copy import replace
-from dataclasses import dataclass
 
 import numpy as np
+from msgspec import Struct
 
 from dspark.app.pairing.compute.pass_log import MIN_PROMPT_TOKENS, PassLog, TimedPass
 from dspark.app.pairing.compute.probes import PREFILL_TOKENS, VERIFIED_TOKENS, MachineSpeed
@@ -43,8 +43,7 @@ The figures for drafting are those of a draft model.
 """
 
 
-@dataclass(frozen=True, slots=True)
-class LayoutSpeedup:
+class LayoutSpeedup(Struct, frozen=True):
     """The speedups of a layout over the host alone."""
 
     decode: float
@@ -69,8 +68,7 @@ class LayoutSpeedup:
 NO_SPEEDUP = LayoutSpeedup(decode=1, prefill=1, chat=1, turn=1)
 
 
-@dataclass(frozen=True, slots=True)
-class PassWork:
+class PassWork(Struct, frozen=True):
     """A cost model of forward passes. The unit of work is the prefill of a single token without context."""
 
     overhead_tokens: float
@@ -90,8 +88,7 @@ class PassWork:
         return tokens + self.count_attention(tokens, position) + passes * self.overhead_tokens
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class HostBaseline:
+class HostBaseline(Struct, frozen=True, kw_only=True):
     """The pass times of the unsplit target on the host, and the shape of a typical decode step."""
 
     work: PassWork

@@ -6,28 +6,26 @@ The *host* is the server, and a *guest* is a paired machine, whose public key is
 control session with a guest. A *layout* splits the target across them, as tensor-parallel ranks or as pipeline stages.
 """
 
-from dataclasses import dataclass
 from typing import Literal
+
+from msgspec import Struct
 
 from dspark.app.pairing.compute.layouts import Layout
 
 
-@dataclass(frozen=True, slots=True)
-class WaitStep:
+class WaitStep(Struct, frozen=True):
     """Do nothing for a moment. `shortage` says why no target is loaded, if the machines cannot hold it."""
 
     shortage: str | None = None
 
 
-@dataclass(frozen=True, slots=True)
-class MeasureStep:
+class MeasureStep(Struct, frozen=True):
     """Open a negotiation with a guest, and measure it. Report `on_measured` or `on_failed`."""
 
     key: bytes
 
 
-@dataclass(frozen=True, slots=True)
-class DismissStep:
+class DismissStep(Struct, frozen=True):
     """End the negotiation with a guest, and say why on both machines. Nothing is reported."""
 
     key: bytes
@@ -37,8 +35,7 @@ class DismissStep:
     """Whether to warn the user. An announced departure and a repeated refusal are not news."""
 
 
-@dataclass(frozen=True, slots=True)
-class FetchStep:
+class FetchStep(Struct, frozen=True):
     """Have the guests download their parts, while any current layout computes. This step repeats until they finish.
 
     Report `on_fetched` once all have them, or else `on_refused`, `on_failed` or `on_host_failed`.
@@ -47,8 +44,7 @@ class FetchStep:
     layout: Layout
 
 
-@dataclass(frozen=True, slots=True)
-class LoadStep:
+class LoadStep(Struct, frozen=True):
     """Copy the guests' cached prefixes to the host, end the current rank group, and load the target in `layout`.
 
     Without a layout, the host loads the target unsplit if it fits, and otherwise unloads it. Report `on_loaded` or
@@ -58,22 +54,19 @@ class LoadStep:
     layout: Layout | None
 
 
-@dataclass(frozen=True, slots=True)
-class MeasureRealSpeedsStep:
+class MeasureRealSpeedsStep(Struct, frozen=True):
     """Find the guests' speeds relative to the host in real passes. Report `on_real_speeds` or `on_lost`."""
 
     layout: Layout
 
 
-@dataclass(frozen=True, slots=True)
-class TimePassesStep:
+class TimePassesStep(Struct, frozen=True):
     """Time the passes of the split target. Report `on_timed` or `on_lost`."""
 
     layout: Layout
 
 
-@dataclass(frozen=True, slots=True)
-class AnnounceStep:
+class AnnounceStep(Struct, frozen=True):
     """Say that the guests compute in this layout, which has passed its timing or needs none. Nothing is reported."""
 
     layout: Layout

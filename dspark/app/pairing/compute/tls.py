@@ -16,7 +16,8 @@ import ssl
 import time
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import dataclass
+
+from msgspec import Struct
 
 from dspark.app.pairing.network.addresses import ALL_INTERFACES, HostAddress
 from dspark.errors import UserError
@@ -38,8 +39,7 @@ def create_context(identity: TlsIdentity, peer_certificate: str, *, is_host: boo
         raise UserError(str(error)) from None
 
 
-@dataclass(frozen=True, slots=True)
-class RankDialer:
+class RankDialer(Struct, frozen=True):
     """Everything that a guest needs to connect to the host's `RankListener`."""
 
     host: str

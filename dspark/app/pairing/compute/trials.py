@@ -9,7 +9,8 @@ A *chat* is the decode phase of a single request, and a *turn* is a long prompt 
 import logging
 import math
 import time
-from dataclasses import dataclass, field
+
+from msgspec import Struct
 
 from dspark import system
 from dspark.app.pairing.compute import probes
@@ -30,15 +31,14 @@ _TRIAL_DECODE_TOKENS = (1, 2, 3, 4, 6)
 """The decode pass sizes that are timed for the baseline, if the server has decoded nothing before the split."""
 
 
-@dataclass(slots=True)
-class _SpeedupReportState:
+class _SpeedupReportState(Struct):
     """What was last reported about a pass log, and when the next report is due."""
 
     log: PassLog
     next_at_s: float = 0.0
     was_busy: bool = True
     """Whether requests have run since the last report."""
-    reported_passes: list[TimedPass] = field(default_factory=list)
+    reported_passes: list[TimedPass] = []
     """The latest decode pass and prefill pass at the time of the last report."""
     has_logged_chats: bool = False
 

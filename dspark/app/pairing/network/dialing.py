@@ -13,9 +13,9 @@ import time
 from collections import Counter
 from collections.abc import Sequence
 from contextlib import AbstractAsyncContextManager, suppress
-from dataclasses import dataclass
 
 import zmq
+from msgspec import Struct
 
 from dspark.app.pairing.network import discovery, networks
 from dspark.app.pairing.network.addresses import HostAddress, parse_address
@@ -78,8 +78,7 @@ async def _search_for_code(client: PairingClient, code: PairingCode) -> DialedHo
     return None
 
 
-@dataclass(slots=True)
-class DialedHost:
+class DialedHost(Struct):
     """A host's key and name, with the address that the user has `given` and the address that worked `last`."""
 
     host: Party

@@ -19,8 +19,9 @@ import socket
 import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import closing, suppress
-from dataclasses import dataclass
 from typing import Any
+
+from msgspec import Struct
 
 from dspark.app.pairing.network import networks, permissions
 from dspark.app.pairing.network.addresses import HostAddress
@@ -59,8 +60,7 @@ A single replacement may be caused by a late HELLO on an earlier connection of t
 _PAIR_AGAIN_HINT = "run `dspark serve --invite` there, and `dspark join CODE` here"
 
 
-@dataclass(frozen=True, slots=True)
-class Connected:
+class Connected(Struct, frozen=True):
     """The event that the link to the host `name` is up. `is_new` says that this link has completed the pairing."""
 
     name: str
@@ -72,16 +72,14 @@ class Connected:
     """The services of this machine that the host's owner has not permitted."""
 
 
-@dataclass(frozen=True, slots=True)
-class Disconnected:
+class Disconnected(Struct, frozen=True):
     """The event that the link to the host `name` is down. It is repeated only when the reason changes."""
 
     name: str
     reason: str
 
 
-@dataclass(frozen=True, slots=True)
-class Moving:
+class Moving(Struct, frozen=True):
     """The event that this guest, which computes a part of the model, has found a better route to the host `name`.
 
     Changing the route ends all streams, so it waits until the guest has stopped computing, for up to `HAND_OVER_S`.

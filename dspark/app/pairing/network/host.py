@@ -22,8 +22,9 @@ import socket
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import AsyncExitStack, ExitStack, closing, suppress
 from copy import replace
-from dataclasses import dataclass, field
 from functools import partial
+
+from msgspec import Struct, field
 
 from dspark import __version__, system
 from dspark.app.pairing.network import discovery, invitation_requests, listening, permissions
@@ -50,8 +51,7 @@ _REFUSED_RELEASES = re.compile(r"0\.[5-8]\.")
 """The releases of `dspark join` that are refused, because they need llama.cpp to run some GGUF drafters."""
 
 
-@dataclass(frozen=True, slots=True)
-class GuestState:
+class GuestState(Struct, frozen=True):
     """A snapshot of one paired guest."""
 
     name: str
