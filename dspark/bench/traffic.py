@@ -30,6 +30,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from msgspec import Struct, field
+
 from dspark.bench.cases import TARGET_ONLY, WARM_UP_TOKENS
 from dspark.bench.metrics_reading import MetricsReading
 from dspark.bench.peer_servers import NO_DRAFTS, ComparedCapacity, DsparkServer, download_models
@@ -152,29 +154,21 @@ def _list_choices(options: TrafficOptions) -> list[_Choice]:
     return choices
 
 
-class _Comparison:
+class _Comparison(Struct):
     """Measures choices on the same requests. A refused request is noted in `refusals`, and not sent again."""
 
-    def __init__(
-        self,
-        options: TrafficOptions,
-        runner: BenchRunner,
-        measured: Sequence[ApiRequest],
-        earlier: Sequence[ApiRequest],
-        log: Callable[[str], None],
-    ) -> None:
-        self.refusals = RequestFileFindings()
-        self._options = options
-        self._runner = runner
-        self._measured_requests = measured
-        self._earlier_requests = earlier
-        self._log = log
-        self._refused: set[ApiRequest] = set()
-        self._default_max_tokens: int | None = None
+    options: TrafficOptions
+    runner: BenchRunner
+    measured_requests: Sequence[ApiRequest]
+    earlier_requests: Sequence[ApiRequest]
+    log: Callable[[str], None]
+    refusals: RequestFileFindings = field(default_factory=RequestFileFindings)
+    _refused: set[ApiRequest] = set()
+    _default_max_tokens: int | None = None
 
     def measure(self, choice: _Choice) -> dict[str, Any]:
         """Start the choice's server, and return its figures. Raises UserError."""
-        options = self._options
+        options = self.options
         arguments = ["--enable-prefix-caching", *options.arguments]
         if choice.remembers:
             arguments.append("--remember-answers")
@@ -184,26 +178,26 @@ class _Comparison:
         # Each arm has its own `cache_salt`, or it would remember the other's answer to the same request.
         drafting = BenchArm("drafts", server, {"cache_salt": uuid.uuid4().hex})
         alone = BenchArm(TARGET_ALONE, server, {"cache_salt": uuid.uuid4().hex, **TARGET_ONLY})
-        self._runner.start(server)
+        self.runner.start(server)
         self._read_server_settings(server)
         remembered_count = self._answer_earlier(drafting) if choice.remembers else 0
         for arm in (drafting, alone):
-            self._send(arm, self._earlier_requests[0], WARM_UP_TOKENS)
+            self._send(arm, self.earlier_requests[0], WARM_UP_TOKENS)
         server.wait_until_idle()
         pairs = []
-        for number, request in enumerate(self._measured_requests):
+        for number, request in enumerate(self.measured_requests):
             timings = {arm.name: self._time_answer(arm, request) for arm in order_arms([drafting, alone], number)}
             if (with_drafts := timings[drafting.name]) and (without_drafts := timings[alone.name]):
                 pairs.append((with_drafts, without_drafts))
-            self._log(f"{choice.name}: request {number + 1}/{len(self._measured_requests)}")
-        self._runner.stop(server)
+            self.log(f"{choice.name}: request {number + 1}/{len(self.measured_requests)}")
+        self.runner.stop(server)
         command = options.serve_command(choice.speculative, choice.remembers)
         return {**self._summarize(pairs), "remembered": remembered_count, "command": command}
 
     def _read_server_settings(self, server: DsparkServer) -> None:
         """Read the server's default limit. Raises UserError if `dspark serve` has fallen back to another model."""
         properties = call(server.url, "/props")
-        if not self._options.served_name and (served := properties["model_alias"]) != DEFAULT_TARGET:
+        if not self.options.served_name and (served := properties["model_alias"]) != DEFAULT_TARGET:
             raise UserError(
                 f"with these options, `dspark serve` runs {served} instead of {DEFAULT_TARGET}: check "
                 "--speculative-config and --serve-args, or name a GGUF as --target"
@@ -216,7 +210,7 @@ class _Comparison:
         alone = [(timing.tokens, timing.seconds) for _, timing in pairs]
         speedup, error = pooled_ratio(drafted, alone) if pairs else (None, None)
         if speedup is None:
-            shortage = f"{OPTION} {self._options.file}: no held-out request got an answer of more than one token"
+            shortage = f"{OPTION} {self.options.file}: no held-out request got an answer of more than one token"
             raise UserError("\n".join([shortage, *self.refusals.describe_problems()]))
         return {
             "speedup": speedup,
@@ -235,13 +229,13 @@ class _Comparison:
         pool = ThreadPoolExecutor(SLOTS)
         try:
             outcomes = pool.map(
-                lambda request: self._send(arm, request, self._options.max_tokens), self._earlier_requests
+                lambda request: self._send(arm, request, self.options.max_tokens), self.earlier_requests
             )
             for number, is_answered in enumerate(outcomes, 1):
                 if is_answered:
                     taken_count += 1
                 if number % SLOTS == 0:
-                    self._log(f"{arm.server.name}: earlier request {number}/{len(self._earlier_requests)}")
+                    self.log(f"{arm.server.name}: earlier request {number}/{len(self.earlier_requests)}")
         finally:
             pool.shutdown(wait=False, cancel_futures=True)  # after Ctrl-C, stopping the server ends running requests
         return taken_count
@@ -249,8 +243,8 @@ class _Comparison:
     def _time_answer(self, arm: BenchArm, request: ApiRequest) -> _Timing | None:
         """Return the server's own account of one answer, or None if it refuses the request."""
         counters_before = arm.server.counters()
-        with self._runner.record_other_cpu_use(arm.server):
-            if not self._send(arm, request, self._options.max_tokens):
+        with self.runner.record_other_cpu_use(arm.server):
+            if not self._send(arm, request, self.options.max_tokens):
                 return None
         counter_increases = MetricsReading(
             {name: value - counters_before.get(name, 0.0) for name, value in arm.server.counters().items()}

@@ -178,33 +178,26 @@ def weigh_logits(logits: Float32s | Float64s, peak: float, temperature: float) -
     return weights
 
 
-class LogitShard:
+class LogitShard(Struct):
     """One rank's part of the logits of a pass.
 
     ``shards`` says how each row is split, and ``read_row`` returns this rank's part of a row. ``total`` is the sum of a
     row's tickets, which only tests change. No row with NaN or +inf may be queried.
     """
 
-    def __init__(
-        self,
-        group: SamplingRankGroup,
-        shards: Sequence[VocabularyShards],
-        read_row: Callable[[int], Float32s],
-        total: int = TOTAL,
-    ) -> None:
-        self._group = group
-        self._shards = shards
-        self._read_row = read_row
-        self._total = total
-        self._edited: dict[int, Float32s] = {}
-        self._tickets: dict[int, Int64s] = {}
-        self._spans: dict[int, VocabularySpans] = {}
+    group: SamplingRankGroup
+    shards: Sequence[VocabularyShards]
+    read_row: Callable[[int], Float32s]
+    total: int = TOTAL
+    _edited: dict[int, Float32s] = {}
+    _tickets: dict[int, Int64s] = {}
+    _spans: dict[int, VocabularySpans] = {}
 
     def answer(self, queries: Sequence[Query]) -> list[Any]:
         """Answer queries of one kind about different rows, together with the other ranks. Raises ShardError."""
         rows = {query.row for query in queries}
         _require(len({type(query) for query in queries}) == 1, "queries that are not of one kind")
-        _require(len(rows) == len(queries) and max(rows) < len(self._shards), "queries about the wrong rows")
+        _require(len(rows) == len(queries) and max(rows) < len(self.shards), "queries about the wrong rows")
         methods: dict[type[Query], Callable[[Any], list[Any]]] = {
             ReadLogits: self._read_logits,
             EditLogits: self._edit_logits,
@@ -215,10 +208,10 @@ class LogitShard:
         return methods[type(queries[0])](queries)
 
     def _logits(self, row: int) -> Float32s:
-        return self._edited[row] if row in self._edited else self._read_row(row)
+        return self._edited[row] if row in self._edited else self.read_row(row)
 
     def _local_ids(self, row: int) -> range:
-        return self._shards[row].of(self._group.rank)
+        return self.shards[row].of(self.group.rank)
 
     def _locate(self, row: int, ids: Int64s) -> tuple[Mask, Int64s]:
         """Return which of the ids this rank holds, and their indices in its part of the row."""
@@ -228,10 +221,10 @@ class LogitShard:
 
     def _take_from_owners(self, row: int, ids: Int64s, gathered: np.ndarray) -> np.ndarray:
         """Return, for each id, the entry of ``gathered`` [ranks, ids] that the id's owner has sent."""
-        return gathered[self._shards[row].owners(ids), np.arange(ids.size)]
+        return gathered[self.shards[row].owners(ids), np.arange(ids.size)]
 
     def _read_logits(self, queries: Sequence[ReadLogits]) -> list[Float32s]:
-        all_ids = [_unpack_ids(query.ids, self._shards[query.row].vocab) for query in queries]
+        all_ids = [_unpack_ids(query.ids, self.shards[query.row].vocab) for query in queries]
         messages = []
         for query, ids in zip(queries, all_ids, strict=True):
             is_local, indices = self._locate(query.row, ids)
@@ -240,12 +233,12 @@ class LogitShard:
             messages.append(message)
         return [
             self._take_from_owners(query.row, ids, gathered).astype(np.float32)
-            for query, ids, gathered in zip(queries, all_ids, gather_each(self._group, messages), strict=True)
+            for query, ids, gathered in zip(queries, all_ids, gather_each(self.group, messages), strict=True)
         ]
 
     def _edit_logits(self, queries: Sequence[EditLogits]) -> list[None]:
         for query in queries:
-            vocab = self._shards[query.row].vocab
+            vocab = self.shards[query.row].vocab
             ids = _unpack_ids(query.ids, vocab)
             _require(len(query.values) == len(query.ids), "edits without a value for each id")
             values = np.frombuffer(query.values, "<f4")
@@ -260,7 +253,7 @@ class LogitShard:
         return [None] * len(queries)
 
     def _find_candidates(self, queries: Sequence[FindCandidates]) -> list[CandidateLogits]:
-        gathered = gather_each(self._group, [self._list_candidates(query) for query in queries])
+        gathered = gather_each(self.group, [self._list_candidates(query) for query in queries])
         return [self._merge_candidates(query, lists) for query, lists in zip(queries, gathered, strict=True)]
 
     def _list_candidates(self, query: FindCandidates) -> Int64s:
@@ -277,7 +270,7 @@ class LogitShard:
         return np.concatenate((entries.view(np.int64), mass.view(np.int64)))
 
     def _merge_candidates(self, query: FindCandidates, lists: Int64s) -> CandidateLogits:
-        shards = self._shards[query.row]
+        shards = self.shards[query.row]
         entries = lists[:, :-1].view(_CANDIDATE_DTYPE)
         masses = lists[:, -1].view(np.float64)
         logits = entries["logit"]
@@ -297,8 +290,8 @@ class LogitShard:
         """Compute the rows' tickets in three collectives: maxima, normalisers, and the sums of the spans."""
         finite_logits = [_drop_banned(self._logits(query.row)) for query in queries]
         summaries = np.array([(logits.max(initial=-np.inf), logits.size) for logits in finite_logits], np.float64)
-        peaks, counts = self._group.all_gather(summaries).T
-        sizes = np.diff([self._shards[query.row].bounds for query in queries])
+        peaks, counts = self.group.all_gather(summaries).T
+        sizes = np.diff([self.shards[query.row].bounds for query in queries])
         _require((peaks < np.inf).all() and ((counts >= 0) & (counts <= sizes)).all(), "an impossible maximum or count")
 
         all_weights = [
@@ -306,7 +299,7 @@ class LogitShard:
             for query, logits, peak in zip(queries, finite_logits, peaks.max(axis=1), strict=True)
         ]
         bounds = [list(accumulate(map(int, counts_by_rank), initial=0)) for counts_by_rank in counts]
-        normalisers = split_sums(self._group, all_weights, bounds)
+        normalisers = split_sums(self.group, all_weights, bounds)
 
         starts = {}
         messages = []
@@ -315,12 +308,12 @@ class LogitShard:
                 _require(1 <= normaliser <= counts_by_rank.sum(), "an impossible sum of weights")
                 starts[query.row] = self._cut_spans(query)
                 messages.append(self._make_tickets(query.row, starts[query.row], weights, normaliser))
-        for row, gathered in zip(starts, gather_each(self._group, messages), strict=True):
+        for row, gathered in zip(starts, gather_each(self.group, messages), strict=True):
             self._spans[row] = self._merge_spans(row, starts[row], gathered)
         return [self._spans.get(query.row) for query in queries]
 
     def _cut_spans(self, query: SumSpans) -> Int64s:
-        shards = self._shards[query.row]
+        shards = self.shards[query.row]
         single_ids = _unpack_ids(query.single_ids, shards.vocab)
         cuts = np.concatenate((np.arange(0, shards.vocab, SPAN_TOKENS), shards.bounds, single_ids, single_ids + 1))
         return np.unique(cuts)[:-1]  # the last cut is the end of the vocabulary
@@ -338,10 +331,10 @@ class LogitShard:
             padded_weights[logits > -np.inf] = weights
             weights = padded_weights
         message = np.zeros(starts.size + 1, np.int64)
-        message[-1] = self._shards[row].vocab
+        message[-1] = self.shards[row].vocab
         if weights.size and weights[heaviest_index := weights.argmax()] == 1 / normaliser:
             message[-1] = self._local_ids(row).start + heaviest_index
-        weights *= float(self._total)
+        weights *= float(self.total)
         self._tickets[row] = weights.astype(np.int64)
         is_local, indices = self._locate(row, starts)
         message[:-1][is_local] = np.add.reduceat(self._tickets[row], indices)
@@ -349,11 +342,11 @@ class LogitShard:
 
     def _merge_spans(self, row: int, starts: Int64s, gathered: Int64s) -> VocabularySpans:
         """Join the ranks' sums, and give the signed leftover to the first of the largest weights."""
-        vocab = self._shards[row].vocab
+        vocab = self.shards[row].vocab
         sums = self._take_from_owners(row, starts, gathered)
         heaviest_id = int(gathered[:, -1].min())
-        leftover = self._total - sum(sums.tolist())
-        max_leftover = vocab + (self._total >> _RELATIVE_SLACK_BITS)
+        leftover = self.total - sum(sums.tolist())
+        max_leftover = vocab + (self.total >> _RELATIVE_SLACK_BITS)
         _require(0 <= heaviest_id < vocab and abs(leftover) <= max_leftover, "tickets that do not add up")
         sums[starts.searchsorted(heaviest_id, side="right") - 1] += leftover
         _require(sums.min() >= 0, "negative tickets")
@@ -372,10 +365,10 @@ class LogitShard:
                 tickets = self._tickets[query.row][query.start - local_ids.start :][:SPAN_TOKENS]
                 message[: tickets.size] = tickets
         answers = []
-        for query, gathered in zip(queries, self._group.all_gather(messages).swapaxes(0, 1), strict=True):
+        for query, gathered in zip(queries, self.group.all_gather(messages).swapaxes(0, 1), strict=True):
             starts, sums = self._spans[query.row]
             index = int(starts.searchsorted(query.start))
-            stop = starts[index + 1] if index + 1 < starts.size else self._shards[query.row].vocab
+            stop = starts[index + 1] if index + 1 < starts.size else self.shards[query.row].vocab
             tickets = self._take_from_owners(query.row, np.arange(query.start, stop), gathered)
             _require(tickets.min() >= 0 and sum(tickets.tolist()) == sums.item(index), "tickets that do not add up")
             answers.append(tickets)

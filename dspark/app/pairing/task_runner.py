@@ -19,6 +19,8 @@ from contextlib import closing
 from copy import replace
 from pathlib import Path
 
+from msgspec import Struct
+
 from dspark import system
 from dspark.app import interrupts
 from dspark.app.console import say
@@ -51,7 +53,7 @@ OFFLINE_ENVIRONMENT = {"HF_HUB_OFFLINE": "1", "HF_HUB_DISABLE_IMPLICIT_TOKEN": "
 """The variables that keep the worker off the hub, so that nothing in the host's files can trigger a download."""
 
 
-class DraftTaskRunner:
+class DraftTaskRunner(Struct):
     """Downloads a drafter and runs its worker, retrying with backoff.
 
     `options` are the options of `dspark join` on this machine. The task supplies the options that must match the
@@ -59,24 +61,17 @@ class DraftTaskRunner:
     ahead while the target verifies.
     """
 
-    def __init__(
-        self,
-        task: Task,
-        options: ModelOptions,
-        cache: TaskCache,
-        open_stream: OpenStream,
-        host: Connected,
-        *,
-        shares_cores: bool = False,
-    ) -> None:
-        self.task = task
-        self._options = options
-        self._cache = cache
-        self._open_stream = open_stream
-        self._host = host
-        self._shares_cores = shares_cores
-        self._ready_worker: LocalWorker | None = None
-        self._max_context: int | Auto = given_or(options.max_context, task.options.max_context or AUTO)
+    task: Task
+    options: ModelOptions
+    cache: TaskCache
+    open_stream: OpenStream
+    host: Connected
+    shares_cores: bool = False
+    _ready_worker: LocalWorker | None = None
+    _max_context: int | Auto = AUTO
+
+    def __post_init__(self) -> None:
+        self._max_context = given_or(self.options.max_context, self.task.options.max_context or AUTO)
 
     @property
     def activity(self) -> WorkerActivity | None:
@@ -141,15 +136,15 @@ class DraftTaskRunner:
         if self.task.form not in _DRAFTER_PREFIXES:
             remedy = "install the same on both machines"
             raise RefusedTaskError(f"its drafter is of a kind that this release lacks: {remedy}")
-        self._cache.protect_part(self.task)
-        with self._cache.lock_folder(self.task) as folder:
+        self.cache.protect_part(self.task)
+        with self.cache.lock_folder(self.task) as folder:
             yield from self._download(folder)
             yield from self._run_worker(folder)
 
     def _download(self, folder: Path) -> Iterator[Status]:
         task = self.task
         say(f"preparing to draft for {task.target}")
-        task_download = TaskDownload(task, self._cache, folder, self._open_stream)
+        task_download = TaskDownload(task, self.cache, folder, self.open_stream)
         with download.bar(task.size) as show_progress, closing(task_download.run()) as progress:
             for done_bytes in progress:
                 show_progress(done_bytes)
@@ -181,7 +176,7 @@ class DraftTaskRunner:
         except WorkerStartError:
             if self._ready_worker is None:
                 # This machine may lack the memory for the host's context length, so let the next worker choose.
-                self._max_context = self._options.max_context
+                self._max_context = self.options.max_context
             raise
         finally:
             self._ready_worker = None
@@ -190,14 +185,14 @@ class DraftTaskRunner:
 
     def _print_worker_line(self, line: str) -> None:
         # The worker sees only the local end of the link.
-        say(line.replace("verifier localhost", f"verifier {self._host.name}"))
+        say(line.replace("verifier localhost", f"verifier {self.host.name}"))
 
     def _build_worker_arguments(self, folder: Path) -> list[str]:
         task = self.task
         target = model_path(folder / "target", task.target_files)
         drafter = model_path(folder / "drafter", task.drafter_files) if task.drafter_files else target
         options = replace(
-            self._options,
+            self.options,
             target=str(target),
             max_context=self._max_context,
             slots=task.options.slots,
@@ -205,7 +200,7 @@ class DraftTaskRunner:
         )
         # The link makes a remote verifier look local, so the worker would not choose to work ahead by itself.
         # On a GPU the choice is left to it, because working ahead would disable its CUDA graphs.
-        force_work_ahead = not self._host.address.is_local and options.device == "cpu" and not self._shares_cores
+        force_work_ahead = not self.host.address.is_local and options.device == "cpu" and not self.shares_cores
         drafting = DraftingOptions(
             copy=not task.options.no_copy,
             work_ahead=WorkAhead.ON if force_work_ahead else WorkAhead.AUTO,

@@ -11,6 +11,7 @@ from collections.abc import Iterator
 from itertools import pairwise
 
 import numpy as np
+from msgspec import Struct
 from msgspec.msgpack import Decoder
 
 from dspark import system
@@ -106,24 +107,16 @@ class _Inbox:
             self._changed.notify_all()
 
 
-class StageFollower:
+class StageFollower(Struct):
     """Executes the host's requests on the layers that are loaded, if any. `follow` explains the arguments."""
 
-    def __init__(
-        self,
-        group: RankGroup,
-        engine: PackedEngine,
-        local_size: int,
-        max_bytes: float,
-        fetched_layers: range | None = None,
-    ) -> None:
-        self._group = group
-        self._engine = engine
-        self._local_size = local_size
-        self._max_bytes = max_bytes
-        self._fetched_layers = fetched_layers
-        self._loaded: _LoadedStage | None = None
-        self._has_started = False
+    group: RankGroup
+    engine: PackedEngine
+    local_size: int
+    max_bytes: float
+    fetched_layers: range | None = None
+    _loaded: _LoadedStage | None = None
+    _has_started: bool = False
 
     @property
     def saved_state_bytes(self) -> int:
@@ -134,7 +127,7 @@ class StageFollower:
         """Run a request, and return its reply if it has one. Raises PlanError."""
         if isinstance(request, messages.Measure):
             self._unload()
-            return measure_capacity(self._engine, self._local_size)
+            return measure_capacity(self.engine, self.local_size)
         if isinstance(request, messages.LoadLayers):
             return self._load(request)
         if self._loaded is None:
@@ -151,7 +144,7 @@ class StageFollower:
 
     def _unload(self) -> None:
         """Free the layers before the next load, so that memory never has to hold both the old and the new layers."""
-        self._group.heartbeats.expect_within(self._group.load_silence_s)
+        self.group.heartbeats.expect_within(self.group.load_silence_s)
         if self._loaded is not None:
             self._loaded = None
             garbage.collect_all()
@@ -159,18 +152,18 @@ class StageFollower:
 
     def _load(self, request: messages.LoadLayers) -> messages.Loaded:
         layers = range(request.first_layer, request.end_layer)
-        includes_last_layer = layers.stop >= self._engine.description.layers  # that layer belongs to the host
-        if not layers or includes_last_layer or self._fetched_layers not in (None, layers):
+        includes_last_layer = layers.stop >= self.engine.description.layers  # that layer belongs to the host
+        if not layers or includes_last_layer or self.fetched_layers not in (None, layers):
             raise PlanError(f"rank 0 has sent a plan with the layers from {layers.start} to {layers.stop}")
         self._unload()
-        self._loaded = _LoadedStage(self._engine, request.max_positions, layers, self._max_bytes)
-        return messages.Loaded(self._loaded.model.description.layout, self._engine.kernels)
+        self._loaded = _LoadedStage(self.engine, request.max_positions, layers, self.max_bytes)
+        return messages.Loaded(self._loaded.model.description.layout, self.engine.kernels)
 
     def _start(self) -> None:
-        self._group.heartbeats.expect_within(self._group.step_deadline_s)
+        self.group.heartbeats.expect_within(self.group.step_deadline_s)
         if not self._has_started:
             self._has_started = True
-            self._group.on_start()
+            self.group.on_start()
 
 
 class _LoadedStage(NamedCaches):

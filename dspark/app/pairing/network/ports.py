@@ -14,6 +14,8 @@ from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from typing import Any
 
+from msgspec import Struct
+
 from dspark.app.pairing.network import codes, invitation, listening
 from dspark.app.pairing.network.addresses import HostAddress
 from dspark.errors import UserError
@@ -37,21 +39,15 @@ class PortError(UserError):
         super().__init__(f"--join-listen {address}: {cause}: {remedy}, or give another")
 
 
-class LinkPort:
+class LinkPort(Struct):
     """The port at which guests connect. `announce` runs while it is open, unless it is on loopback."""
 
-    def __init__(
-        self,
-        address: HostAddress,
-        on_connection: Callable[[socket.socket, str], None],
-        announce: Callable[[], Coroutine[Any, Any, None]],
-    ) -> None:
-        self._address = address
-        self._on_connection = on_connection
-        self._announce = announce
-        self._acceptor: listening.Acceptor | None = None
-        self._announcer: asyncio.Task[None] | None = None
-        self._last_seen_in_use_at_s = -math.inf
+    address: HostAddress
+    on_connection: Callable[[socket.socket, str], None]
+    announce: Callable[[], Coroutine[Any, Any, None]]
+    _acceptor: listening.Acceptor | None = None
+    _announcer: asyncio.Task[None] | None = None
+    _last_seen_in_use_at_s: float = -math.inf
 
     @property
     def is_open(self) -> bool:
@@ -62,8 +58,8 @@ class LinkPort:
         if self.is_open:
             return
         self._acceptor = self._listen()
-        if not self._address.is_local:
-            self._announcer = asyncio.create_task(self._announce())
+        if not self.address.is_local:
+            self._announcer = asyncio.create_task(self.announce())
 
     def retry(self) -> None:
         """Open the port if it has become available."""
@@ -72,13 +68,13 @@ class LinkPort:
                 self._listen().close()  # only probe the port, which restarts the delay if it is still in use
             else:
                 self.open()
-                logger.info("paired machines may now join at %s", self._address)
+                logger.info("paired machines may now join at %s", self.address)
 
     def _listen(self) -> listening.Acceptor:
         try:
-            return listening.listen(self._address.host, self._address.port, self._on_connection)
+            return listening.listen(self.address.host, self.address.port, self.on_connection)
         except OSError as error:
-            failure = PortError(self._address, error)
+            failure = PortError(self.address, error)
         if failure.is_in_use:
             self._last_seen_in_use_at_s = time.monotonic()
         raise failure

@@ -63,7 +63,7 @@ def test_a_second_server_takes_a_port_only_after_it_has_been_free_for_a_while(ma
     with socket.create_server(machines.place):
         port = machines.host(waits_for_port=True)._server._port
     results, retry = [], port.retry
-    port.retry = lambda: retry() or results.append(port.is_open)
+    monkeypatch.setattr(ports.LinkPort, "retry", lambda _: retry() or results.append(port.is_open))
     wait_until(lambda: len(results) > 1 or any(results))
     assert not any(results)
     monkeypatch.setattr(ports, "TAKEOVER_DELAY_S", 0)
