@@ -73,11 +73,19 @@ def build_app(
     labels = LabelReader(engine, tokenizer, metrics, settings, adapter, reasoning_parser)
     decisions = DecisionRoutes(labels, images)
     routes = [
-        *_generating_routes(completions),
+        Route("/v1/chat/completions", completions.chat, methods=["POST"]),
+        Route("/v1/completions", completions.text, methods=["POST"]),
+        Route("/v1/responses", completions.respond, methods=["POST"]),
+        Route("/v1/messages", completions.message, methods=["POST"]),
+        Route("/v1/messages/count_tokens", completions.count_tokens, methods=["POST"]),
+        Route("/infill", completions.infill, methods=["POST"], include_in_schema=fim_tokens is not None),
         Route("/v1/decisions", decisions.decide, methods=["POST"]),
         Route("/v1/systemone", decisions.system_one, methods=["POST"]),
         *rerank_routes(DecoderReranker(labels).rerank),
-        *_tokenizer_routes(service),
+        Route("/tokenize", service.tokenize, methods=["POST"]),
+        Route("/detokenize", service.detokenize, methods=["POST"]),
+        Route("/tokenizer_info", service.tokenizer_info, methods=["GET"]),
+        Route("/props", service.props, methods=["GET"]),
     ]
     app = model_app(routes, service, engine.describe().get("weights_digest"))
     app.state.warnings = chat_format.warnings
@@ -87,7 +95,15 @@ def build_app(
 
 def model_app(routes: list[Route], service: StatusRoutes, weights_digest: object = None) -> Starlette:
     """Return one model's application: `routes`, the status routes, and refusals of other model kinds' routes."""
-    routes = [*routes, *_status_routes(service)]
+    routes = [
+        *routes,
+        Route("/v1/models", service.models, methods=["GET"]),
+        Route("/v1/models/{model_id:path}", service.model, methods=["GET"]),
+        Route("/health", service.health, methods=["GET"]),
+        Route("/ready", service.ready, methods=["GET"]),
+        Route("/metrics", service.render_metrics, methods=["GET"]),
+        Route("/version", service.version, methods=["GET"]),
+    ]
     docs = ApiDocs([route for route in routes if route.include_in_schema], service.settings)
     for path in REFUSED_PATHS[service.kind]:
         routes.append(Route(path, service.refuse, methods=["GET", "POST"], include_in_schema=False))
@@ -115,37 +131,6 @@ def guarded_app(routes: list[Route], settings: EndpointSettings, weights_digest:
 
 def rerank_routes(rerank: Callable[[Request], Awaitable[Response]]) -> list[Route]:
     return [Route(path, rerank, methods=["POST"], name=path) for path in RERANK_PATHS]
-
-
-def _generating_routes(completions: CompletionRoutes) -> list[Route]:
-    return [
-        Route("/v1/chat/completions", completions.chat, methods=["POST"]),
-        Route("/v1/completions", completions.text, methods=["POST"]),
-        Route("/v1/responses", completions.respond, methods=["POST"]),
-        Route("/v1/messages", completions.message, methods=["POST"]),
-        Route("/v1/messages/count_tokens", completions.count_tokens, methods=["POST"]),
-        Route("/infill", completions.infill, methods=["POST"], include_in_schema=completions.fim_tokens is not None),
-    ]
-
-
-def _tokenizer_routes(service: ServiceRoutes) -> list[Route]:
-    return [
-        Route("/tokenize", service.tokenize, methods=["POST"]),
-        Route("/detokenize", service.detokenize, methods=["POST"]),
-        Route("/tokenizer_info", service.tokenizer_info, methods=["GET"]),
-        Route("/props", service.props, methods=["GET"]),
-    ]
-
-
-def _status_routes(service: StatusRoutes) -> list[Route]:
-    return [
-        Route("/v1/models", service.models, methods=["GET"]),
-        Route("/v1/models/{model_id:path}", service.model, methods=["GET"]),
-        Route("/health", service.health, methods=["GET"]),
-        Route("/ready", service.ready, methods=["GET"]),
-        Route("/metrics", service.render_metrics, methods=["GET"]),
-        Route("/version", service.version, methods=["GET"]),
-    ]
 
 
 def _middleware(settings: EndpointSettings, weights_digest: object) -> list[Middleware]:

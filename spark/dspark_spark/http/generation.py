@@ -263,10 +263,6 @@ async def metered_deltas(
         meter.fail(error)
         raise
     finally:
-        await _close(deltas)
+        if isinstance(deltas, AsyncGenerator):
+            await deltas.aclose()
         meter.end()
-
-
-async def _close(deltas: AsyncIterator[Delta]) -> None:
-    if isinstance(deltas, AsyncGenerator):
-        await deltas.aclose()

@@ -20,7 +20,7 @@ from dspark.process.access.api_keys import KeyFile, digest
 from dspark.process.output import logs
 from dspark_spark import page_files
 from dspark_spark.http.settings import EndpointSettings
-from dspark_spark.requests.errors import ANTHROPIC_PATH, ApiError, answer_any, clip
+from dspark_spark.requests.errors import ANTHROPIC_PATH, ApiError, clip
 from dspark_spark.requests.paths import normalize_path
 
 logger = logging.getLogger("dspark_spark.http.access")
@@ -75,10 +75,12 @@ class RequestEnvelope:
 
         try:
             await self._app(scope, receive, send_with_id)
-        except Exception as error:
+        except Exception:
             logger.exception("request %s failed", request_id)
             if status == 0:
-                await (await answer_any(Request(scope), error))(scope, receive, send_with_id)
+                message = "internal error; see the server's log"
+                error = ApiError(500, message, type="server_error", code="internal_error")
+                await error.response()(scope, receive, send_with_id)
         record.update(status=status, seconds=round(time.monotonic() - started_s, 4))
         if logger.isEnabledFor(logging.INFO):
             # As JSON values: a path may hold a line break.

@@ -8,6 +8,7 @@ import time
 from abc import ABC, abstractmethod
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
+from typing import ClassVar
 
 import msgspec
 from starlette.requests import Request
@@ -131,6 +132,7 @@ class Properties(msgspec.Struct, kw_only=True):
 class StatusRoutes(ABC):
     """The routes that a server has for any kind of model."""
 
+    kind: ClassVar[ModelKind]
     engine: EngineStatus
     tokenizer: TextTokenizer
     metrics: ServerMetrics
@@ -192,10 +194,6 @@ class StatusRoutes(ABC):
         """Refuse a route that only other kinds of model have."""
         raise explain_wrong_route(request.scope["path"], self.engine.model_name, self.kind)
 
-    @property
-    @abstractmethod
-    def kind(self) -> ModelKind: ...
-
     def _model_card(self, name: str) -> ModelCard:
         engine = self.engine
         return ModelCard(
@@ -222,6 +220,7 @@ class StatusRoutes(ABC):
 class ServiceRoutes(StatusRoutes):
     """All routes of a language model that do not generate."""
 
+    kind = ModelKind.LANGUAGE
     engine: AsyncEngine
     tokenizer: ServingTokenizer
     adapter: TemplateAdapter
@@ -271,10 +270,6 @@ class ServiceRoutes(StatusRoutes):
             dspark_chat=self.settings.chat_advice,
         )
         return json_response(properties)
-
-    @property
-    def kind(self) -> ModelKind:
-        return ModelKind.LANGUAGE
 
     def _describe_architecture(self) -> Architecture:
         return Architecture(["text", "image"] if self.images.takes_images else ["text"], ["text"])

@@ -191,8 +191,3 @@ async def answer_too_deep(request: Request, error: Exception) -> Response:
 async def answer_client_gone(request: Request, error: Exception) -> Response:
     """Exception handler for a client that leaves while it sends its body."""
     return Response(status_code=CLIENT_GONE_STATUS)
-
-
-async def answer_any(request: Request, error: Exception) -> Response:
-    """Return the 500 for an otherwise unhandled exception. The caller logs the traceback."""
-    return ApiError(500, "internal error; see the server's log", type="server_error", code="internal_error").response()

@@ -125,11 +125,8 @@ class EncoderRoutes(StatusRoutes):
 class EmbeddingRoutes(EncoderRoutes):
     """The routes of an embedding model."""
 
+    kind = admission.ModelKind.EMBEDDING
     input_reader: InputReader = field(kw_only=True)
-
-    @property
-    def kind(self) -> admission.ModelKind:
-        return admission.ModelKind.EMBEDDING
 
     async def embeddings(self, request: Request) -> Response:
         """Compute a vector for each input."""
@@ -156,11 +153,8 @@ class EmbeddingRoutes(EncoderRoutes):
 class CrossEncoderRoutes(EncoderRoutes):
     """The routes of a cross-encoder."""
 
+    kind = admission.ModelKind.CROSS_ENCODER
     pair_reader: PairReader = field(kw_only=True)
-
-    @property
-    def kind(self) -> admission.ModelKind:
-        return admission.ModelKind.CROSS_ENCODER
 
     async def rerank(self, request: Request) -> Response:
         """Sort documents by their relevance to a query."""
