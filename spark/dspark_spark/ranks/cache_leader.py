@@ -15,6 +15,7 @@ from weakref import WeakValueDictionary
 from dspark.models.description import PANEL, ModelDescription
 from dspark.models.saved import RemoteSaved, Saved
 from dspark.models.segments import WindowTarget
+from dspark.parallel.group import RankGroup
 from dspark_spark.ranks import plans
 from dspark_spark.ranks.named_caches import NamedCaches
 
@@ -48,11 +49,21 @@ class CacheLeader(ABC):
     A subclass says how a plan reaches the other processes.
     """
 
-    def __init__(self, local: NamedCaches, description: ModelDescription) -> None:
+    def __init__(self, group: RankGroup, local: NamedCaches, description: ModelDescription) -> None:
         self.description = description
+        self._group = group
         self._local = local
         self._handles: WeakValueDictionary[int, CacheHandle | SavedHandle] = WeakValueDictionary()
         self._names = itertools.count(1)
+
+    @property
+    def step_deadline_s(self) -> float:
+        """The timeout for another process's reply. Large requests to a pipeline stage get a longer timeout."""
+        return self._group.step_deadline_s
+
+    def check(self) -> None:
+        """Raise GroupBrokenError if a rank or a pipeline stage has failed."""
+        self._group.check()
 
     @abstractmethod
     def collect(self, name: int, max_share_bytes: int, *, is_state: bool) -> Saved:

@@ -120,20 +120,12 @@ class GroupTarget(CacheLeader):
     """The `Target` that rank 0's engine uses. Every method raises GroupBrokenError once a rank has failed."""
 
     def __init__(self, rank: TensorParallelRank, description: ModelDescription) -> None:
-        super().__init__(rank, description)
+        super().__init__(rank.group, rank, description)
         self._rank = rank
-
-    @property
-    def step_deadline_s(self) -> float:
-        return self._rank.group.step_deadline_s
-
-    def check(self) -> None:
-        """Raise GroupBrokenError if a rank has failed."""
-        self._rank.group.check()
 
     def report_waits(self, on_wait: Callable[[], None]) -> None:
         """Call `on_wait` whenever an exchange between ranks advances, since its total time has no limit."""
-        group = self._rank.group
+        group = self._group
         group.on_torch_collective = on_wait
         group.on_excused_wait = on_wait
         for connection in group.connections:
@@ -141,7 +133,7 @@ class GroupTarget(CacheLeader):
 
     def outlast_silence_while(self, is_idle: Callable[[], bool]) -> None:
         """Wait beyond the step deadline for an unresponsive machine, as long as `is_idle` returns True."""
-        self._rank.group.is_idle = is_idle
+        self._group.is_idle = is_idle
 
     def gather_exchange_times(self) -> list[float]:
         """Return the seconds that each rank has spent exchanging data. This is for two ranks over TCP."""
@@ -173,10 +165,10 @@ class GroupTarget(CacheLeader):
 
     def collect(self, name: int, max_share_bytes: int, *, is_state: bool) -> Saved:
         with self._rank.leading(plans.Collect(name)):
-            return stored_shares.collect(self._rank.group, self._rank.saved[name], max_share_bytes)
+            return stored_shares.collect(self._group, self._rank.saved[name], max_share_bytes)
 
     def _restore_stored(self, plan: plans.RestoreRows | plans.RestoreState, stored: Saved) -> bool:
-        shares = stored_shares.split_shares(stored, self._rank.group.size)
+        shares = stored_shares.split_shares(stored, self._group.size)
         distribute = plans.Distribute(plan, [[array.nbytes for array in share] for share in shares])
         with self._rank.leading(distribute):
             return self._rank.restore_stored(distribute, shares)

@@ -117,28 +117,18 @@ class PipelineTarget(CacheLeader):
         overhead_tokens: float,
         saved_layers: SavedLayers | None,
     ) -> None:
-        super().__init__(NamedCaches(last), description)
+        super().__init__(relay.group, NamedCaches(last), description)
         self.report: list[dict[str, object]] = [
             {"host": stage.host, "first_layer": stage.layers[0], "last_layer": stage.layers[-1], "busy_share": 0.0}
             for stage in stages
         ]
         """An entry of /ready for each pipeline stage, which each pass updates in place."""
         self._relay = relay
-        self._group = relay.group
         self._host_stage = last  # the host's own stage
         self.stages = stages
         self._overhead_tokens = overhead_tokens
         self._saved_layers = saved_layers
         self._passes_s = 0.0
-
-    @property
-    def step_deadline_s(self) -> float:
-        """The timeout for a stage's reply. Large requests get a longer timeout."""
-        return self._group.step_deadline_s
-
-    def check(self) -> None:
-        """Raise GroupBrokenError if a pipeline stage has failed."""
-        self._group.check()
 
     def report_waits(self, on_wait: Callable[[], None]) -> None:
         """Call `on_wait` several times a second while waiting for another pipeline stage."""

@@ -83,11 +83,7 @@ class GemmaReader:
             return ArgumentDelta(1, f"{char} " if char in ",:" else char, is_markup=True)
         if (word_match := self._WORD.match(text)) is None:
             return None
-        word = word_match[1]
-        is_key = word_match[2] == ":"
-        return ArgumentDelta(
-            len(word), _json_string(word) if is_key else xml_values.PYTHON_WORDS.get(word, word), is_key
-        )
+        return _word_delta(word_match[1], is_key=word_match[2] == ":")
 
 
 class PythonReader:
@@ -117,11 +113,7 @@ class PythonReader:
         word_match = self._WORD.match(text)
         if word_match is None or re.fullmatch(PYTHON_WORD, word_match[2]):
             return None
-        word = word_match[1]
-        is_key = word_match[2] == "="
-        return ArgumentDelta(
-            len(word), _json_string(word) if is_key else xml_values.PYTHON_WORDS.get(word, word), is_key
-        )
+        return _word_delta(word_match[1], is_key=word_match[2] == "=")
 
     def _read_string(self, text: str) -> ArgumentDelta | None:
         if text[0] == self._quote:
@@ -214,3 +206,9 @@ def _json_string(text: str) -> str:
 
 def _string_delta(part: str) -> ArgumentDelta | None:
     return ArgumentDelta(len(part), _json_string(part)[1:-1]) if part else None
+
+
+def _word_delta(word: str, *, is_key: bool) -> ArgumentDelta:
+    """Convert an unquoted word, which is a key, a number or a constant such as `True`."""
+    in_json = _json_string(word) if is_key else xml_values.PYTHON_WORDS.get(word, word)
+    return ArgumentDelta(len(word), in_json, is_markup=is_key)
