@@ -42,7 +42,7 @@ class PairingConnection:
         """Resolves to this connection if the handshake succeeds, and to None if the attempt fails."""
 
         public_key, secret_key = keys
-        dealer = create_link_socket(context, zmq.DEALER, secret_key, ipv6=False)
+        dealer = create_link_socket(context, secret_key)
         dealer.curve_publickey = public_key
         dealer.curve_serverkey = host_key
         monitor = dealer.get_monitor_socket(_MONITORED_EVENTS, f"inproc://watch-{secrets.token_hex(8)}")

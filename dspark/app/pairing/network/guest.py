@@ -129,11 +129,6 @@ class PairingGuest:
         self._loop.call_soon(self._client.attach, link_end, service, digest, offset)
         return caller_end
 
-    @property
-    def round_trip_ms(self) -> float | None:
-        link = self._client.link
-        return None if link is None else link.round_trip_ms
-
     def close(self) -> None:
         self._loop.close()
 

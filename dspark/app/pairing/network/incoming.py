@@ -72,7 +72,7 @@ class IncomingGate:
 
     def create_socket(self, ip: str) -> zmq.Socket[bytes]:
         """Create the CURVE server for one connection."""
-        dealer = create_link_socket(self._context, zmq.DEALER, self._secret_key, ipv6=False)
+        dealer = create_link_socket(self._context, self._secret_key)
         dealer.curve_server = True
         dealer.linger = 0
         dealer.zap_domain = ip.encode()  # ZeroMQ itself sees only the relay's address

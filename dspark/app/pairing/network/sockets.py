@@ -73,13 +73,10 @@ async def _cancel_other_tasks() -> None:
     await asyncio.gather(*other_tasks, return_exceptions=True)
 
 
-def create_link_socket(
-    context: zmq.Context[Any], socket_type: int, secret_key: bytes, *, ipv6: bool
-) -> zmq.Socket[bytes]:
+def create_link_socket(context: zmq.Context[Any], secret_key: bytes) -> zmq.Socket[bytes]:
     """Create a socket with the options that both ends of a link share."""
-    socket: zmq.Socket[bytes] = context.socket(socket_type)
+    socket: zmq.Socket[bytes] = context.socket(zmq.DEALER)
     socket.curve_secretkey = secret_key
-    socket.ipv6 = ipv6
     socket.linger = LINGER_MS
     socket.sndhwm = MAX_QUEUED_MESSAGES
     socket.maxmsgsize = FRAME_BYTES_MAX + 64  # for the sequence number and the overhead of CURVE, ZeroMQ's encryption

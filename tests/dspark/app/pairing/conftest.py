@@ -34,7 +34,7 @@ def free_place():
 def bare_guest(machines, **options):
     """A paired machine's connection, with nothing behind it."""
     public, secret = machines.second.keys
-    with zmq.Context() as context, sockets.create_link_socket(context, zmq.DEALER, secret, ipv6=False) as dealer:
+    with zmq.Context() as context, sockets.create_link_socket(context, secret) as dealer:
         dealer.curve_publickey, dealer.curve_serverkey = public, machines.first.keys[0]
         dealer.rcvtimeo = 1000 * PATIENCE_S
         for name, value in options.items():
