@@ -179,16 +179,6 @@ class BenchPrompts:
         self._chat_sampling = chat_sampling
         self._histories: dict[int, Messages] = {}
 
-    def tokenize_all(self, cases: Sequence[BenchCase]) -> None:
-        """Tokenize all prompts now, so that the requests of `cases` can later be built without a running server."""
-        for texts in (PROMPT_SETS["people"], *map(self.texts, cases)):
-            for text in texts:
-                self._tokens(text)
-        for case in cases:
-            if case.source_tokens:
-                for repetition in range(len(agent_turn.TURNS)):
-                    self._agent_request(case, repetition)
-
     def texts(self, case: BenchCase) -> Sequence[str]:
         """Return the case's prompt set, or the run's prompts if the case names none."""
         return _CASE_SETS[case.prompt_set] if case.prompt_set else self._texts

@@ -14,11 +14,6 @@ def three_quartiles(values: Sequence[float]) -> list[float]:
     return [round(cut, 3) for cut in cuts]
 
 
-def spread(values: Sequence[float]) -> list[float]:
-    """Return the first and the third quartile."""
-    return three_quartiles(values)[::2]
-
-
 def format_figures(*figures: float) -> list[str]:
     return [f"{figure:.{2 if figure < 10 else 1}f}" for figure in figures]
 

@@ -33,7 +33,6 @@ import psutil
 import torch
 
 from dspark.app.serving.local_worker import LocalWorker
-from dspark.bench.report import spread
 from dspark.drafters.deepseek_v4 import tensors
 from dspark.drafters.deepseek_v4.checkpoint import V4Checkpoint
 from dspark.drafters.deepseek_v4.network import V4Network
@@ -48,6 +47,7 @@ from dspark.targets.outline import open_outline
 from dspark_spark.drafting.client import Ask
 from dspark_spark.drafting.connect import connect
 from dspark_spark.drafting.leases import DraftLease
+from tests.benchmarks.quartiles import spread
 from tests.support.full_size_v4 import size_in_file
 
 WARM_UP, COMMITTED = 2, 3

@@ -38,6 +38,7 @@ from typing import Any
 
 from dspark import __version__
 from dspark.app.serving import cores
+from dspark.bench import agent_turn
 from dspark.bench.cases import JSON_SET, BenchCase, BenchPrompts, named_case
 from dspark.bench.peer_servers import NO_DRAFTS, ChildServer, ComparedCapacity, DsparkServer, RunningBenchServer
 from dspark.bench.runner import BenchArm
@@ -225,10 +226,24 @@ def _ask_served_facts(server: DsparkServer, cases: Sequence[BenchCase]) -> dict[
     return facts
 
 
+class _PeerPrompts(BenchPrompts):
+    """Prompts that can outlive the server which tokenizes them."""
+
+    def tokenize_all(self, cases: Sequence[BenchCase]) -> None:
+        """Tokenize all prompts now, so that the requests of `cases` can later be built without a running server."""
+        for texts in (PROMPT_SETS["people"], *map(self.texts, cases)):
+            for text in texts:
+                self._tokens(text)
+        for case in cases:
+            if case.source_tokens:
+                for repetition in range(len(agent_turn.TURNS)):
+                    self._agent_request(case, repetition)
+
+
 def _make_prompts(
     server: RunningBenchServer, served: Mapping[str, Any], texts: Sequence[str], max_tokens: int
-) -> BenchPrompts:
-    return BenchPrompts(server.tokenize, texts, max_tokens, ignore_eos=True, chat_sampling=served.get("chat_sampling"))
+) -> _PeerPrompts:
+    return _PeerPrompts(server.tokenize, texts, max_tokens, ignore_eos=True, chat_sampling=served.get("chat_sampling"))
 
 
 def _result(

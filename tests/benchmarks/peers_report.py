@@ -40,7 +40,7 @@ from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
 from dspark.bench.record import Repetition, format_optional, median, pooled, ratios, remarks
-from dspark.bench.report import spread
+from tests.benchmarks.quartiles import spread
 from tests.benchmarks.server_memory import MemoryRecord
 
 OWN = "dspark"

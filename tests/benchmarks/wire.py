@@ -44,7 +44,6 @@ from dataclasses import dataclass, field
 from functools import partial
 
 from dspark.bench.processes import bound_to
-from dspark.bench.report import spread
 from dspark_proto import (
     EMPTY_DIGEST,
     NO_COMMIT,
@@ -58,6 +57,7 @@ from dspark_proto import (
 )
 from dspark_proto.memory import aligned_memory
 from dspark_proto.transports import ClientTransport, open_client
+from tests.benchmarks.quartiles import spread
 from tests.benchmarks.wire_peers import (
     DEPTH,
     SIZES,
