@@ -138,16 +138,9 @@ class GuestNegotiations:
             has_paused_server = negotiation is not None and negotiation.is_connected
             self._policy.on_failed(time.monotonic(), key, describe(error), has_paused_server=has_paused_server)
             return
-        machine = MeasuredGuest(
-            name=guest.name,
-            key=key,
-            decode_speed=negotiation.offer.weights_per_s / host_speed.weights_per_s,
-            prefill_speed=negotiation.offer.products_per_s / host_speed.products_per_s,
-            link=link,
-            remembered_parts=self._open_remembered_part(key).read_share(),
-            was_stage=self._open_remembered_part(key).was_stage(),
-            **offers.read_offer(negotiation.offer),
-        )
+        remembered_part = self._open_remembered_part(key)
+        machine = offers.read_offer(guest.name, key, negotiation.offer, link, host_speed)
+        machine = replace(machine, remembered_parts=remembered_part.read_share(), was_stage=remembered_part.was_stage())
         self._policy.on_measured(time.monotonic(), machine)
         self.report(
             machine,

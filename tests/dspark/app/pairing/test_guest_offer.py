@@ -12,6 +12,7 @@ import pytest
 from dspark.app.pairing import joined, task_cache
 from dspark.app.pairing.compute import control, offers, probes, service
 from dspark.app.pairing.compute.negotiation import GuestNegotiation
+from dspark.app.pairing.compute.probes import LinkSpeed, MachineSpeed
 from dspark.app.pairing.network.addresses import HostAddress
 from dspark.app.pairing.task_cache import GIB, TaskCache
 from dspark.startup.settings import ModelOptions
@@ -61,7 +62,8 @@ def test_the_offer_has_the_memory_limit_and_the_disk_space(negotiate, memory_gib
     _, negotiation = negotiate(memory_gib=memory_gib)
     offer = negotiation.offer
     assert offer.free_bytes == offered_gib * GIB
-    assert offers.read_offer(offer)["is_memory_capped"] == (memory_gib < 8)
+    machine = offers.read_offer("guest", b"", offer, LinkSpeed(1e-3, 1e8), MachineSpeed(1, 1))
+    assert machine.is_memory_capped == (memory_gib < 8)
     assert offer.cache_bytes == 3 * GIB
     assert offer.disk_bytes == min(3 * GIB, offer.free_disk_bytes)
 

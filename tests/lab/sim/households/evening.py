@@ -1,11 +1,13 @@
 """Runs one household: it takes each step that `LayoutPolicy` asks for on toy machines, and reports the outcome."""
 
 from collections import Counter, deque
+from copy import replace
 from dataclasses import dataclass
 
 from dspark.app.pairing.compute import control, offers, steps
 from dspark.app.pairing.compute.decisions import ComputeOffer, LayoutPolicy
 from dspark.app.pairing.compute.layouts import Layout, MeasuredGuest, RankLayout
+from dspark.app.pairing.compute.probes import MachineSpeed
 from tests.lab.sim.households import rules
 from tests.lab.sim.households.drawing import EVENTFUL_S, Event, Guest, Happening, Household
 from tests.lab.sim.households.rules import BrokenRuleError
@@ -225,14 +227,7 @@ class Evening:
 
 def _measure(guest: Guest) -> MeasuredGuest:
     """Return what a server learns of a guest from its offer and its probes."""
-    offer = control.Offer("", guest.free_bytes, weights_per_s=1, products_per_s=1)
+    offer = control.Offer("", guest.free_bytes, weights_per_s=guest.probed_speed, products_per_s=guest.probed_speed)
     if guest.knows_disk:
-        offer = control.Offer("", guest.free_bytes, weights_per_s=1, products_per_s=1, free_disk_bytes=guest.disk_bytes)
-    return MeasuredGuest(
-        name=guest.name,
-        key=guest.key,
-        decode_speed=guest.probed_speed,
-        prefill_speed=guest.probed_speed,
-        link=guest.link,
-        **offers.read_offer(offer),
-    )
+        offer = replace(offer, free_disk_bytes=guest.disk_bytes)
+    return offers.read_offer(guest.name, guest.key, offer, guest.link, MachineSpeed(weights_per_s=1, products_per_s=1))
