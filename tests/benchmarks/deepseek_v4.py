@@ -38,7 +38,7 @@ from dspark.drafters.deepseek_v4.checkpoint import V4Checkpoint
 from dspark.drafters.deepseek_v4.network import V4Network
 from dspark.errors import UserError
 from dspark.hub.model_files import ModelFiles
-from dspark.models.engines.on_torch.coded import CodedExperts
+from dspark.models.engines.on_torch.coded.experts import CodedExperts
 from dspark.models.engines.packed.weights import best_instructions
 from dspark.native import step_library
 from dspark.random_models.random_v4 import bf16_bits

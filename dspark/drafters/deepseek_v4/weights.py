@@ -11,10 +11,9 @@ from torch import Tensor
 
 from dspark.drafters.deepseek_v4.tensors import EXPERT_MATRICES, scale_of
 from dspark.models.config import ModelConfigError
-from dspark.models.engines.on_torch.coded import CodedExperts, bf16_linear, fp8_linear
-from dspark.models.engines.on_torch.coded.experts import RoutedSum
+from dspark.models.engines.on_torch.coded.experts import CodedExperts, RoutedSum
 from dspark.models.engines.on_torch.coded.experts_on_torch import DenseGpuExperts, Gating, StackedExpertMatrix
-from dspark.models.engines.on_torch.coded.linear import Product
+from dspark.models.engines.on_torch.coded.linear import Product, bf16_linear, fp8_linear
 from dspark.models.engines.on_torch.linear import Linear
 from dspark.models.files.safetensors_file import FLOATS, RawTensor
 

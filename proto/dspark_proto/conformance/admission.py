@@ -8,7 +8,7 @@ from ..frame import encode_frame
 from ..hello import Challenge, Reject
 from ..limits import AUTH_NONCE_BYTES
 from ..registry import ErrorCode
-from .as_verifier import DrafterHarness
+from .as_verifier.under_test import DrafterHarness
 from .testees import Testee
 from .verdicts import CaseFailed, TimedOut
 

@@ -20,7 +20,7 @@ from ..transports import TransportError
 from .as_codec import Codec, CodecHarness
 from .as_drafter import HELLO_TIMEOUT_MS, VerifierHarness
 from .as_joiner import Joiner, JoinHarness
-from .as_verifier import DrafterHarness
+from .as_verifier.under_test import DrafterHarness
 from .clock import NS_PER_MS
 from .links import ClientLink
 from .record import JOIN_ROLES, Case, Level, Role

@@ -15,8 +15,8 @@ from dspark.drafters.register import kind_of
 from dspark.models.config import MoeConfig
 from dspark.models.engines.engine import ModelEngineOptions
 from dspark.models.engines.on_torch.attention import even_attention
-from dspark.models.engines.on_torch.coded import decode_fp4
 from dspark.models.engines.on_torch.coded.experts_on_torch import StackedExpertMatrix
+from dspark.models.engines.on_torch.coded.formats import decode_fp4
 from dspark.models.engines.on_torch.decoder import TargetModel
 from dspark.models.engines.on_torch.engine import TorchEngine
 from dspark.models.engines.on_torch.graphs import StepGraphs

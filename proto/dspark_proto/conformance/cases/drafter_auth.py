@@ -18,7 +18,7 @@ from ...limits import AUTH_NONCE_BYTES, AUTH_PROOF_BYTES
 from ...messages import Ping
 from ...prefix import Key
 from ...registry import ErrorCode
-from ..as_verifier import DrafterHarness
+from ..as_verifier.under_test import DrafterHarness
 from ..forge import flip_bit
 from ..record import CaseFamily, Role
 from ..verdicts import CaseFailed, WrongCode

@@ -14,7 +14,7 @@ from ...frame import encode_frame
 from ...messages import Context
 from ...prefix import Key
 from ...registry import Capability, ErrorCode
-from ..as_verifier import DrafterHarness
+from ..as_verifier.under_test import DrafterHarness
 from ..judging import expect_equal
 from ..record import CaseFamily, Role
 from .drafter_tokens import expect_context_refused, expect_step_refused, tokens_body

@@ -13,7 +13,7 @@ from ...frame import encode_frame
 from ...messages import Row
 from ...negotiation import hello_message
 from ...registry import Capability, ErrorCode, Lane, Representation, SupportPolicy
-from ..as_verifier import DrafterHarness
+from ..as_verifier.under_test import DrafterHarness
 from ..facts import allows_lane
 from ..judging import expect_same_bytes
 from ..record import CaseFamily, Role

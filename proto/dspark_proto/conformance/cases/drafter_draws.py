@@ -12,7 +12,7 @@ from ...codec_pipe.dyadic import read_rows
 from ...philox import DrawKey, drawn
 from ...registry import Lane, SupportPolicy
 from ...rows import ReplyLayout
-from ..as_verifier import DrafterHarness
+from ..as_verifier.under_test import DrafterHarness
 from ..facts import allows_lane
 from ..judging import TrackedSlot, ValidatedReply, expect_same_bytes
 from ..record import CaseFamily, Role

@@ -17,7 +17,7 @@ from ...messages import ErrorMessage, Ping, Pong, Reset, Stats
 from ...negotiation import hello_message
 from ...prefix import NO_KEY, Key
 from ...registry import Cause, ErrorCode, Lane, MessageType, Scope, SupportPolicy, WireVersion
-from ..as_verifier import DrafterHarness
+from ..as_verifier.under_test import DrafterHarness
 from ..facts import allows_lane
 from ..forge import EMPTY_CONTROL, NEWER_TYPE, control_of, flip_bit, raw_frame, with_control
 from ..judging import describe_frame, expect_equal, expect_same_bytes

@@ -11,7 +11,7 @@ from copy import replace
 
 from ...prefix import Key
 from ...registry import ErrorCode, WireVersion
-from ..as_verifier import DrafterHarness
+from ..as_verifier.under_test import DrafterHarness
 from ..forge import encode_token_ids, flip_bit
 from ..judging import expect_equal, expect_same_bytes
 from ..record import WITH_FINAL_NORM, CaseFamily, Level, Role

@@ -16,7 +16,7 @@ from ...frame import encode_frame
 from ...messages import Context, ErrorMessage, Open, Ping, Step
 from ...prefix import Key
 from ...registry import BodyKind, Checksum, Dtype, ErrorCode, MessageType, Scope
-from ..as_verifier import DrafterHarness
+from ..as_verifier.under_test import DrafterHarness
 from ..forge import (
     EMPTY_CONTROL,
     INVALID_MSGPACK,

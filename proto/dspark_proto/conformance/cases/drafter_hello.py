@@ -20,7 +20,7 @@ from ...messages import Completion, Drain, ErrorMessage, Ping, Row
 from ...negotiation import hello_message
 from ...prefix import Key
 from ...registry import Checksum, DraftLayout, Dtype, ErrorCode, Lane, MessageType, Representation, Scope
-from ..as_verifier import DrafterHarness
+from ..as_verifier.under_test import DrafterHarness
 from ..forge import (
     EMPTY_CONTROL,
     INVALID_MSGPACK,

@@ -11,7 +11,7 @@ from functools import partial
 from ...frame import encode_frame
 from ...messages import ErrorMessage, Ping, Pong, Stats
 from ...registry import ErrorCode, MessageType, Scope
-from ..as_verifier import DrafterHarness
+from ..as_verifier.under_test import DrafterHarness
 from ..forge import EMPTY_CONTROL, INVALID_MSGPACK, patch_prefix, raw_frame
 from ..judging import TrackedSlot
 from ..record import CaseFamily, Level, Role

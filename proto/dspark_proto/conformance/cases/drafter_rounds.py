@@ -19,7 +19,7 @@ from ...limits import POSITION_MAX, ROUND_MAX
 from ...messages import Commit, ErrorMessage, Step, StepItem
 from ...prefix import Key
 from ...registry import ErrorCode, Lane, MessageType, SupportPolicy
-from ..as_verifier import DrafterHarness
+from ..as_verifier.under_test import DrafterHarness
 from ..forge import EMPTY_CONTROL, encode_unchecked, raw_frame
 from ..judging import expect_same_bytes
 from ..record import CaseFamily, Role

@@ -14,7 +14,7 @@ from ...frame import encode_frame
 from ...messages import Ping, Pong
 from ...prefix import NO_KEY, Key
 from ...registry import ErrorCode, MessageType, Scope
-from ..as_verifier import DrafterHarness
+from ..as_verifier.under_test import DrafterHarness
 from ..forge import EMPTY_CONTROL, flip_bit, patch_prefix, raw_frame
 from ..record import CaseFamily, Level, Role
 from ..verdicts import CaseFailed

@@ -16,7 +16,7 @@ from ...limits import GENERATION_MAX
 from ...messages import Cancel, Close, Context, Message, Reset
 from ...prefix import Key
 from ...registry import Cause, ErrorCode, Lane, MessageType, Scope, SupportPolicy
-from ..as_verifier import DrafterHarness
+from ..as_verifier.under_test import DrafterHarness
 from ..facts import allows_lane
 from ..forge import EMPTY_CONTROL, encode_unchecked, field_index, raw_frame, sparse_reply_bytes
 from ..judging import expect_same_bytes

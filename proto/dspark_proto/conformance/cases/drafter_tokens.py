@@ -21,7 +21,7 @@ from ...hello import Compatibility, Hello, Reject
 from ...messages import Context, Step, StepItem
 from ...prefix import Key
 from ...registry import BodyKind, Dtype, ErrorCode, Lane, WireVersion
-from ..as_verifier import DrafterHarness
+from ..as_verifier.under_test import DrafterHarness
 from ..facts import allows_lane
 from ..forge import encode_token_ids
 from ..judging import expect_equal, expect_same_bytes

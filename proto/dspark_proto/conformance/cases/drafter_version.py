@@ -17,7 +17,7 @@ from ...hello import Accept, Hello
 from ...messages import Ping
 from ...negotiation import compatibility_for, hello_message
 from ...registry import ErrorCode, Lane, SupportPolicy, WireVersion
-from ..as_verifier import DrafterHarness
+from ..as_verifier.under_test import DrafterHarness
 from ..forge import patch_prefix
 from ..judging import expect_equal, expect_same_bytes
 from ..record import CaseFamily, Role

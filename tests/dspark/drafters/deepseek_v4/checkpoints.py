@@ -7,7 +7,7 @@ import numpy as np
 import torch
 
 from dspark.drafters.deepseek_v4 import config, tensors
-from dspark.models.engines.on_torch.coded import decode_fp4, decode_fp8
+from dspark.models.engines.on_torch.coded.formats import decode_fp4, decode_fp8
 from dspark.models.files import safetensors_file
 from dspark.models.files.safetensors_file import RawTensor
 from dspark.models.files.weight_files import INDEX

@@ -7,9 +7,3 @@ On a CPU, dspark's C kernels multiply FP8 and bf16 with fp32 activations if the 
 Otherwise, or without the compiled library, torch does. FP4 experts are repacked at load for the C kernels. Their
 activations have 8 bits with `--dtype packed`, else 16.
 """
-
-from dspark.models.engines.on_torch.coded.experts import CodedExperts
-from dspark.models.engines.on_torch.coded.formats import decode_fp4, decode_fp8
-from dspark.models.engines.on_torch.coded.linear import bf16_linear, fp8_linear
-
-__all__ = ["CodedExperts", "bf16_linear", "decode_fp4", "decode_fp8", "fp8_linear"]

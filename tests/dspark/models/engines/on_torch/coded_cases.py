@@ -3,7 +3,7 @@
 import numpy as np
 import torch
 
-from dspark.models.engines.on_torch.coded import decode_fp4
+from dspark.models.engines.on_torch.coded.formats import decode_fp4
 
 LIMIT = 1.5
 

@@ -5,7 +5,7 @@ import numpy as np
 import pytest
 import torch
 
-from dspark.models.engines.on_torch.coded import decode_fp4, decode_fp8
+from dspark.models.engines.on_torch.coded.formats import decode_fp4, decode_fp8
 
 
 def random_bytes(*shape, low=0, high=256):

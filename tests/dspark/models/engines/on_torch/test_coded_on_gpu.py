@@ -10,7 +10,10 @@ import pytest
 import torch
 
 from dspark.models.engines.on_torch import coded, triton_trial
-from dspark.models.engines.on_torch.coded import CodedExperts, decode_fp8, fp8_linear, linear
+from dspark.models.engines.on_torch.coded import linear
+from dspark.models.engines.on_torch.coded.experts import CodedExperts
+from dspark.models.engines.on_torch.coded.formats import decode_fp8
+from dspark.models.engines.on_torch.coded.linear import fp8_linear
 from tests.dspark.models.engines.on_torch import coded_cases as cases
 from tests.dspark.native.compiler import ROOT
 from tests.lab.fake_cuda import FakeCuda

@@ -6,14 +6,10 @@ import pytest
 import torch
 
 from dspark.models.engines.on_torch import openmp
-from dspark.models.engines.on_torch.coded import (
-    CodedExperts,
-    bf16_linear,
-    decode_fp8,
-    experts_on_torch,
-    fp8_linear,
-    on_cpu,
-)
+from dspark.models.engines.on_torch.coded import experts_on_torch, on_cpu
+from dspark.models.engines.on_torch.coded.experts import CodedExperts
+from dspark.models.engines.on_torch.coded.formats import decode_fp8
+from dspark.models.engines.on_torch.coded.linear import bf16_linear, fp8_linear
 from dspark.native.step_library import usable_instructions
 from tests.dspark.models.engines.on_torch import coded_cases as cases
 from tests.dspark.models.engines.on_torch.coded_cases import LIMIT, distance, normal

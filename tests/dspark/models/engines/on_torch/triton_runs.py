@@ -16,7 +16,8 @@ from dspark.drafters.deepseek_v4 import on_triton as v4_kernels
 from dspark.drafters.deepseek_v4 import small_steps
 from dspark.drafters.deepseek_v4.network import V4Network
 from dspark.models.engines.on_torch import split_kernels
-from dspark.models.engines.on_torch.coded import CodedExperts, on_triton
+from dspark.models.engines.on_torch.coded import on_triton
+from dspark.models.engines.on_torch.coded.experts import CodedExperts
 from dspark.models.engines.on_torch.coded.experts_on_torch import DenseGpuExperts, Gating, StackedExpertMatrix
 from dspark.models.families import from_hf
 from dspark.random_models import random_v4, tiny_pair
