@@ -15,6 +15,7 @@ from dspark_spark.chat.conversation import RESERVED_VARIABLES
 from dspark_spark.chat.reasoning import ReasoningParser
 from dspark_spark.chat.reasoning_detection import detect_reasoning_parser, has_unknown_reasoning_format
 from dspark_spark.chat.tools.template_adapter import (
+    SAMPLE_QUESTION,
     TemplateAdapter,
     probe_template,
     render_or_empty,
@@ -23,7 +24,6 @@ from dspark_spark.chat.tools.template_adapter import (
 from dspark_spark.requests.tokenizer import ServingTokenizer
 
 _KWARGS_OPTION = "--default-chat-template-kwargs"
-_QUESTION = {"role": "user", "content": "hello"}
 
 
 class ChatFormat(Struct, frozen=True):
@@ -86,12 +86,12 @@ def detect_chat_format(tokenizer: ServingTokenizer, parser_name: str | None, var
         is_reasoning_unknown = has_unknown_reasoning_format(tokenizer, reasoning_parser)
     warnings = []
     try:
-        variables_without_tools = adapter.for_template([_QUESTION], ())[1]
+        variables_without_tools = adapter.for_template([SAMPLE_QUESTION], ())[1]
         tokenizer.encode_chat(
-            [_QUESTION], add_generation_prompt=True, add_special=False, **variables_without_tools, **defaults
+            [SAMPLE_QUESTION], add_generation_prompt=True, add_special=False, **variables_without_tools, **defaults
         )
     except ValueError as error:
-        if render_or_empty(tokenizer, _QUESTION):
+        if render_or_empty(tokenizer, SAMPLE_QUESTION):
             raise UserError(f"{_KWARGS_OPTION}: the chat template refuses them: {error}") from None
         if tokenizer.template_source:
             remedy = f"{_KWARGS_OPTION} gives it variables, and --chat-template-file replaces it"

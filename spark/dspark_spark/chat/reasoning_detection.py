@@ -28,10 +28,8 @@ from dspark_spark.chat.reasoning import (
 )
 from dspark_spark.chat.reasoning_switches import ReasoningSwitches, without_switches
 from dspark_spark.chat.tools.formats import HARMONY, MUSE
-from dspark_spark.chat.tools.template_adapter import render_or_empty
+from dspark_spark.chat.tools.template_adapter import SAMPLE_QUESTION, render_or_empty
 from dspark_spark.requests.tokenizer import ServingTokenizer
-
-_QUESTION = {"role": "user", "content": "hello"}
 
 
 def detect_reasoning_parser(
@@ -95,8 +93,8 @@ def _with_markers_of_efforts(
     level_by_value = {value: level for level, value in switches.efforts.items() if level != "none"}
     efforts = (None, *level_by_value.values())  # None gives the template's default effort
     switches = replace(switches, defaults=without_switches(switches.defaults))
-    prompts = [render_or_empty(tokenizer, _QUESTION, **switches.variables(True, level, {})) for level in efforts]
-    prompt_endings = [prompt.rpartition(_QUESTION["content"])[2].rstrip() for prompt in prompts]
+    prompts = [render_or_empty(tokenizer, SAMPLE_QUESTION, **switches.variables(True, level, {})) for level in efforts]
+    prompt_endings = [prompt.rpartition(SAMPLE_QUESTION["content"])[2].rstrip() for prompt in prompts]
     headers = {end.removesuffix(markers.opening) for end in prompt_endings if end.endswith(markers.opening)}
     tags = {end.removeprefix(header) for header in headers for end in prompt_endings if end.startswith(header)}
     openings = sorted(tag for tag in tags - {markers.opening, markers.close} if TAG.fullmatch(tag))
@@ -119,7 +117,7 @@ def _prompts_reasoning(tokenizer: ServingTokenizer, markers: ReasoningMarkers) -
     A template that only strips reasoning from the history may have been inherited by a model that does not reason.
     """
     switches: tuple[dict[str, bool], ...] = ({}, {"enable_thinking": True}, {"enable_thinking": False})
-    prompts = (render_or_empty(tokenizer, _QUESTION, **switch) for switch in switches)
+    prompts = (render_or_empty(tokenizer, SAMPLE_QUESTION, **switch) for switch in switches)
     return any(markers.opening in prompt or markers.close in prompt for prompt in prompts)
 
 
@@ -132,7 +130,7 @@ def has_unknown_reasoning_format(tokenizer: ServingTokenizer, reasoning_parser: 
     answer = {"role": "assistant", "content": "", **dict.fromkeys(REASONING_KEYS, word)}
     # Some templates keep reasoning only next to a tool call, and some refuse calls.
     for message in (answer | {"tool_calls": [call]}, answer):
-        prompt = render_or_empty(tokenizer, _QUESTION, message, enable_thinking=True)
+        prompt = render_or_empty(tokenizer, SAMPLE_QUESTION, message, enable_thinking=True)
         _, rendered_word, text_after = prompt.partition(word)
         if rendered_word:
             return reasoning_parser is None or not text_after.lstrip().startswith(reasoning_parser.stray_markers)

@@ -80,8 +80,7 @@ def _derive(tokenizer: ServingTokenizer, variables: Mapping[str, Any]) -> Derive
         return without_calls
 
     def render_with_tool(tool: ToolDefinition) -> str:
-        function = {"name": tool.name, "description": tool.description, "parameters": tool.parameters}
-        return renderer.as_text(renderer.render(None, tools=[{"type": "function", "function": function}]))
+        return renderer.as_text(renderer.render(None, tools=[tool.for_template()]))
 
     hidden_schema_features = probe_hidden_features(render_with_tool) if lists_tools else frozenset()
     return replace(without_calls, layout=layout, calls=calls, lists_tools=lists_tools, hidden=hidden_schema_features)

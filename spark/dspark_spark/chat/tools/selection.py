@@ -40,6 +40,12 @@ class ToolDefinition(Struct, frozen=True):
         """The name without the namespace, as the client knows it."""
         return self.name if self.namespace is None else self.name[len(self.namespace) + 1 :]
 
+    def for_template(self) -> dict[str, Any]:
+        """Return the tool in OpenAI's form, which chat templates take."""
+        parameters = self.parameters or {"type": "object", "properties": {}}
+        function = {"name": self.name, "description": self.description, "parameters": parameters}
+        return {"type": "function", "function": function}
+
 
 class ToolSelection(Struct, frozen=True):
     """A request's tools after applying `tool_choice`. The prompt lists `listed`, and the model may call `allowed`.

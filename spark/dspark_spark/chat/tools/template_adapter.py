@@ -57,7 +57,7 @@ _HERMES_EXAMPLE = """<tool_call>
 _GRANITE_INSTRUCTIONS = "To use the tools that are listed below, answer with "
 """The text before the call marker. Granite 3's template explains calls only if the request has no system message."""
 _ORDER_CACHE_KIND = "chat-order"
-_QUESTION = {"role": "user", "content": "hello"}
+SAMPLE_QUESTION = {"role": "user", "content": "hello"}
 _ELSE_ANSWER_IN_WORDS = "If no function is needed, answer in words."
 _ELSE_ANSWER_IN_JSON = "If no function is needed, answer with JSON that fits this schema: {schema}"
 _AFTER_RESULTS = "Explain the result, unless you need more."
@@ -130,14 +130,11 @@ class TemplateAdapter:
         # `appended` follows the first message's content. Its integers are the ids of special tokens.
         appended: tuple[str | int, ...] = ()
         if self.lists_tools:
-            tools = [
-                {"type": "function", "function": _function_spec(rewrite_schema(function, self.hidden))}
-                for function in functions
-            ]
+            tools = [rewrite_schema(function, self.hidden).for_template() for function in functions]
             variables["tools"] = _defaults_as_text(tools) if call_format.name == HARMONY.name else tools
         else:
             listing = _TOOL_LISTING.format(
-                tools="\n".join(_safe_json(_function_spec(function)) for function in functions)
+                tools="\n".join(_safe_json(function.for_template()["function"]) for function in functions)
             )
             if call_format.sample:
                 appended = (
@@ -196,8 +193,9 @@ def probe_template(tokenizer: ServingTokenizer, defaults: Mapping[str, Any] | No
     """
     variables = without_switches(defaults or {})
     adapter = _detect_tool_format(tokenizer, variables)
-    if not render_or_empty(tokenizer, _QUESTION, **variables):
-        adapter = replace(adapter, needs_tool_list=bool(render_or_empty(tokenizer, _QUESTION, tools=[], **variables)))
+    if not render_or_empty(tokenizer, SAMPLE_QUESTION, **variables):
+        needs_tool_list = bool(render_or_empty(tokenizer, SAMPLE_QUESTION, tools=[], **variables))
+        adapter = replace(adapter, needs_tool_list=needs_tool_list)
     if _is_line_marker(tokenizer, adapter):
         call_format = adapter.call_format
         adapter = replace(adapter, call_format=replace(call_format, line_markers=call_format.markers))
@@ -217,7 +215,7 @@ def _is_line_marker(tokenizer: ServingTokenizer, adapter: TemplateAdapter) -> bo
         return False
     words = "sample_words"
     answer = {"role": "assistant", "content": words, "tool_calls": [plain_call("a" * 9, SAMPLE_FUNCTION, {})]}
-    messages, variables = adapter.for_template([_QUESTION, answer], [ToolDefinition(SAMPLE_FUNCTION)])
+    messages, variables = adapter.for_template([SAMPLE_QUESTION, answer], [ToolDefinition(SAMPLE_FUNCTION)])
     history = render_or_empty(tokenizer, *messages, **adapter.probe_variables, **variables)
     return re.search(rf"{words}\s*\n[ \t]*{re.escape(marker)}", history) is not None
 
@@ -252,7 +250,7 @@ def simplify_tools(
     """Return the tools, with a simpler form of each one on which the template fails."""
 
     def is_rendered(tool: ToolDefinition) -> bool:
-        messages, variables = adapter.for_template([_QUESTION], [tool])
+        messages, variables = adapter.for_template([SAMPLE_QUESTION], [tool])
         return bool(render_or_empty(tokenizer, *messages, **adapter.probe_variables, **variables))
 
     return [simplify_tool(tool, is_rendered) for tool in tools]
@@ -271,9 +269,9 @@ def _detect_tool_format(tokenizer: ServingTokenizer, variables: Mapping[str, Any
     """Detect the template's format. If that fails, fall back to Hermes's, explained in the system message."""
     prompt = partial(render_or_empty, tokenizer, **variables)
     name = SAMPLE_FUNCTION
-    user = _QUESTION
-    tools = [{"type": "function", "function": _function_spec(ToolDefinition(name))}]
-    call = {"id": "a" * 9, "type": "function", "function": {"name": name, "arguments": {"x": 1, "y": ["z"]}}}
+    user = SAMPLE_QUESTION
+    tools = [ToolDefinition(name).for_template()]
+    call = plain_call("a" * 9, name, {"x": 1, "y": ["z"]})
     call_message = {"role": "assistant", "content": "", "tool_calls": [call]}
     result = {"role": "tool", "content": "2", "tool_call_id": call["id"], "name": name}
     prompt_with_tools = prompt(user, tools=tools)
@@ -301,9 +299,7 @@ def _detect_tool_format(tokenizer: ServingTokenizer, variables: Mapping[str, Any
                 writes_calls=writes_calls,
                 nests_results=call_format.notation == "gemma" and f"response:{name}" not in history,
                 special=_special_ids_of_format(tokenizer, call_format, special_ids),
-                hidden=probe_hidden_features(
-                    lambda tool: prompt(user, tools=[{"type": "function", "function": _function_spec(tool)}])
-                ),
+                hidden=probe_hidden_features(lambda tool: prompt(user, tools=[tool.for_template()])),
             )
     # SmolLM3's template asks for Hermes's format, and leaves calls out of the history.
     if name in prompt_with_tools and '<tool_call>\n{"name"' in prompt_with_tools:
@@ -380,11 +376,6 @@ def _special_ids_of_format(
     if call_format.marker_is_token and len(marker_ids := tokenizer.encode(marker, False)) == 1:
         ids_by_text[marker] = marker_ids[0]
     return ids_by_text
-
-
-def _function_spec(function: ToolDefinition) -> dict[str, Any]:
-    parameters = function.parameters or {"type": "object", "properties": {}}
-    return {"name": function.name, "description": function.description, "parameters": parameters}
 
 
 def _safe_json(value: object) -> str:
