@@ -10,7 +10,7 @@ from .digest import DIGEST_BYTES as DIGEST_BYTES
 from .digest import EMPTY_DIGEST as EMPTY_DIGEST
 from .digest import extend_digest as extend_digest
 from .digest import prefix_digest as prefix_digest
-from .drafter import DrafterConnection as DrafterConnection
+from .drafter.connection import DrafterConnection as DrafterConnection
 from .errors import LocalProtocolError as LocalProtocolError
 from .errors import ProtocolError as ProtocolError
 from .errors import RemoteProtocolError as RemoteProtocolError
@@ -78,5 +78,5 @@ from .staging import Staging as Staging
 from .states import DrafterState as DrafterState
 from .states import SlotState as SlotState
 from .states import VerifierState as VerifierState
-from .verifier import ContextSend as ContextSend
-from .verifier import VerifierConnection as VerifierConnection
+from .verifier.connection import VerifierConnection as VerifierConnection
+from .verifier.credit import ContextSend as ContextSend

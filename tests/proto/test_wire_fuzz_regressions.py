@@ -20,7 +20,7 @@ from dspark_proto import (
     decode_frame,
     encode_frame,
 )
-from dspark_proto.drafter import DrafterConnection
+from dspark_proto.drafter.connection import DrafterConnection
 from dspark_proto.limits import CONTROL_BYTES_MAX, GENERATION_MAX
 from dspark_proto.messages import Close, Completion, ErrorMessage, Open, Reset
 from dspark_proto.registry import Lane, SupportPolicy

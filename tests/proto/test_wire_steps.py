@@ -7,7 +7,7 @@ import pytest
 from wire_pairs import Pair, connect, digest_of, taps
 
 from dspark_proto import ErrorCode, Lane, LocalProtocolError, StepItem
-from dspark_proto.verifier import step_room
+from dspark_proto.verifier.rounds import step_room
 
 
 def step_values(pair: Pair, count: int) -> tuple[Any, list[bytes]]:

@@ -8,7 +8,7 @@ answer can have the same bytes again. An item stays unanswered if its captured r
 from collections.abc import Iterable
 
 from ..buffers import Buffer
-from ..drafter import DrafterConnection
+from ..drafter.connection import DrafterConnection
 from ..errors import RemoteProtocolError
 from ..events import ContextArrived, HelloReceived, StepArrived
 from ..hello import Accept, Hello

@@ -20,7 +20,7 @@ from itertools import count
 from typing import Any
 
 from ..buffers import Buffer
-from ..drafter import DrafterConnection
+from ..drafter.connection import DrafterConnection
 from ..errors import ProtocolError
 from ..events import (
     ContextArrived,

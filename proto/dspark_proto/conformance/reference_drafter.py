@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from struct import Struct
 
 from ..checksums import xxh3_64_bytes
-from ..drafter import DrafterConnection
+from ..drafter.connection import DrafterConnection
 from ..events import ContextArrived, DrafterEvent, HelloReceived, SlotOpened, StepArrived
 from ..messages import StepItem
 from ..negotiation import HelloParameters

@@ -32,7 +32,7 @@ from ..negotiation import HelloParameters, Negotiated
 from ..registry import Cause, ErrorCode, Lane, Scope, SupportPolicy
 from ..staging import LeaseState
 from ..states import SlotState, VerifierState
-from ..verifier import VerifierConnection
+from ..verifier.connection import VerifierConnection
 from .clock import NS_PER_MS
 from .forge import encode_token_ids
 

@@ -1,5 +1,1 @@
 """The drafter's side of a connection, which takes context and requests for drafts, and answers with replies."""
-
-from .connection import DrafterConnection
-
-__all__ = ["DrafterConnection"]

@@ -6,10 +6,10 @@ It changes nothing.
 
 from typing import Any, NamedTuple
 
-from dspark_proto.drafter import DrafterConnection
+from dspark_proto.drafter.connection import DrafterConnection
 from dspark_proto.negotiation import Negotiated
 from dspark_proto.staging import LeaseState
-from dspark_proto.verifier import VerifierConnection
+from dspark_proto.verifier.connection import VerifierConnection
 
 
 class Observation(NamedTuple):

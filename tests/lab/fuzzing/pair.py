@@ -16,7 +16,7 @@ from typing import Any, Final, NamedTuple
 from dspark_proto.auth import Authentication
 from dspark_proto.buffers import Buffer
 from dspark_proto.digest import prefix_digest
-from dspark_proto.drafter import DrafterConnection
+from dspark_proto.drafter.connection import DrafterConnection
 from dspark_proto.errors import LocalProtocolError
 from dspark_proto.events import (
     ContextArrived,
@@ -36,7 +36,8 @@ from dspark_proto.messages import StepItem
 from dspark_proto.negotiation import HelloParameters, spoken_versions
 from dspark_proto.registry import Dtype, ErrorCode, Lane, SupportPolicy, WireVersion
 from dspark_proto.states import DrafterState
-from dspark_proto.verifier import ContextSend, VerifierConnection
+from dspark_proto.verifier.connection import VerifierConnection
+from dspark_proto.verifier.credit import ContextSend
 
 VERIFIER_EPOCH: Final = 100
 DRAFTER_EPOCH: Final = 200

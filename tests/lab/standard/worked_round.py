@@ -11,14 +11,14 @@ from hashlib import sha256
 from dspark_proto.buffers import Buffer, aligned
 from dspark_proto.canonical import Value
 from dspark_proto.digest import prefix_digest
-from dspark_proto.drafter import DrafterConnection
+from dspark_proto.drafter.connection import DrafterConnection
 from dspark_proto.frame import decode_frame
 from dspark_proto.hello import Compatibility
 from dspark_proto.limits import NO_COMMIT, PREFIX_BYTES, SLOT_NONE
 from dspark_proto.messages import StepItem
 from dspark_proto.negotiation import HelloParameters
 from dspark_proto.registry import BodyKind, Dtype, Lane, SupportPolicy
-from dspark_proto.verifier import VerifierConnection
+from dspark_proto.verifier.connection import VerifierConnection
 
 _MASS = 2**24
 _TEXT = [5, 6, 7]

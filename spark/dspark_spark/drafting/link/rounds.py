@@ -17,7 +17,7 @@ from collections.abc import Sequence
 from dspark_proto import ProposalReady, StepItem
 from dspark_proto.limits import NANOSECONDS_PER_MS, NO_COMMIT
 from dspark_proto.memory import aligned_memory
-from dspark_proto.verifier import step_room
+from dspark_proto.verifier.rounds import step_room
 from dspark_spark.drafting.leases import NS_PER_S, DraftRequest, DraftRound
 from dspark_spark.drafting.link.channel import LinkChannel
 from dspark_spark.drafting.link.liveness import LinkLiveness
