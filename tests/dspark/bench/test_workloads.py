@@ -9,12 +9,13 @@ import pytest
 from dspark.bench import agent_turn, peer_servers
 from dspark.bench.cases import BenchPrompts, named_case
 from dspark.bench.peer_servers import ComparedCapacity, RunningBenchServer
-from dspark.bench.record import BenchRecord, Repetition
+from dspark.bench.record import Repetition
 from dspark.bench.streamed_completions import TimedCompletion
 from dspark.errors import UserError
 from tests.benchmarks import peers_plot, peers_report
 from tests.benchmarks.llama_servers import IK, LLAMA, LlamaServer, Peer
 from tests.benchmarks.peers import PeersOptions
+from tests.benchmarks.server_memory import MemoryRecord
 
 pytestmark = pytest.mark.system
 
@@ -86,7 +87,7 @@ def make_result(case, llama_texts, ik_texts, **facts):
         LLAMA_NAME: repetitions(10, llama_texts),
         IK_NAME: repetitions(20, ik_texts),
     }
-    record = BenchRecord({case: arms}, memory={name: [1] for name in arms})
+    record = MemoryRecord({case: arms}, memory={name: [1] for name in arms})
     for repetition in range(len(ik_texts)):
         record.compare_texts(case, repetition)
     machine = {"cores": 2, "instruction_sets": ["avx2"], "processor": "Z80", "peer_threads": 2}
