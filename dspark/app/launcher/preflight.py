@@ -40,6 +40,19 @@ class _RowKey(NamedTuple):
     verdict: str
 
 
+class _FactsByHost(dict[str, dict[str, Any]]):
+    """What each inspected host has reported."""
+
+    def of_service(self, service: ServiceSpec, host: str) -> dict[str, Any]:
+        return dict(self.get(host, {}).get("services", {}).get(service.name, {}))
+
+    def of_target(self, service: ServiceSpec, host: str) -> dict[str, Any]:
+        return dict(self.of_service(service, host).get("target", {}))
+
+    def of_drafters(self, group: ReplicaSpec) -> dict[str, dict[str, Any]]:
+        return dict(self.of_service(group.service, group.ranks[0]).get("drafters", {}))
+
+
 class Preflight:
     """The checks of all hosts, and their results. `layout` is complete after `run`, unless a check has failed."""
 
@@ -49,7 +62,7 @@ class Preflight:
         self._links = links
         self._rows: dict[_RowKey, dict[str, None]] = {}
         """The messages of each row of the table. The inner dict is an ordered set."""
-        self._facts: dict[str, dict[str, Any]] = {}
+        self._facts = _FactsByHost()
         self.questions = HostQuestions(cluster, links, self._facts)
         self._salt = secrets.token_hex(16)
         self._key_fingerprints: dict[str, str] = {}
@@ -75,7 +88,7 @@ class Preflight:
         offer = offers.RouterOffer.of(self._cluster, replica)
         if offers.given_names(replica.service):
             return offer
-        name = self._target_facts(replica.service, replica.ranks[0]).get("name")
+        name = self._facts.of_target(replica.service, replica.ranks[0]).get("name")
         return replace(offer, names=(name,)) if name else None
 
     def can_take_drafter(self, group: ReplicaSpec, name: str, tap_layers: list[int]) -> bool:
@@ -83,16 +96,9 @@ class Preflight:
 
         It cannot change `tap_layers`, the layers whose hidden states it sends to drafters.
         """
-        facts = self._drafter_facts(group).get(name, {})
+        facts = self._facts.of_drafters(group).get(name, {})
         has_path = "directory" in facts or name.startswith(("/", "~/", "."))  # a workers file names it by its path
         return has_path and facts.get("tap_layers") == tap_layers
-
-    def _drafter_facts(self, group: ReplicaSpec) -> dict[str, dict[str, Any]]:
-        services = self._facts.get(group.ranks[0], {}).get("services", {})
-        return dict(services.get(group.service.name, {}).get("drafters", {}))
-
-    def _target_facts(self, service: ServiceSpec, host: str) -> dict[str, Any]:
-        return dict(self._facts.get(host, {}).get("services", {}).get(service.name, {}).get("target", {}))
 
     async def run(
         self,
@@ -147,7 +153,7 @@ class Preflight:
 
     def _compare_taps(self, group: ReplicaSpec) -> None:
         """Check that all drafters of a group read the same layers, since a verifier keeps only one set of *taps*."""
-        drafters = self._drafter_facts(group).items()
+        drafters = self._facts.of_drafters(group).items()
         taps = {name: facts["tap_layers"] for name, facts in drafters if "tap_layers" in facts}
         if len(set(map(tuple, taps.values()))) > 1:
             listed = "; ".join(f"{name}: {layers or 'none'}" for name, layers in taps.items())
@@ -246,7 +252,7 @@ class Preflight:
             host = replica.ranks[0]
             if found_offer := self.find_offer(replica):
                 names.append((host, escape_line(" ".join(found_offer.names))))
-            facts = self._target_facts(replica.service, host)
+            facts = self._facts.of_target(replica.service, host)
             offer = offers.RouterOffer.of(self._cluster, replica)
             model = replica.service.original_target or offer.target
             if "weights_digest" in facts:
@@ -304,7 +310,7 @@ class Preflight:
         """Check that services that talk to each other have the same files."""
         files: dict[tuple[str, str], list[tuple[str, str, dict[str, Any]]]] = {}
         for service, host in ((service, host) for service in services for host in self._cluster.hosts):
-            if service_facts := self._facts.get(host, {}).get("services", {}).get(service.name):
+            if service_facts := self._facts.of_service(service, host):
                 if service.kind != LENDER:
                     target = self._cluster.drafted_target(service, host)
                     files.setdefault(("weights", "target"), []).append((host, target, service_facts["target"]))
