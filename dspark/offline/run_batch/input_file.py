@@ -39,10 +39,11 @@ class BatchLine:
     """The number of completions that the request asks for (its `n`)."""
     problem: str | None = None
 
-    def digest(self, engine_identity: bytes) -> str:
-        """Return a hash by which a later run knows that neither the line nor the engine that answers it has changed."""
-        request = json.dumps([self.custom_id, self.path, self.problem]) + self.body
-        return hashlib.blake2b(request.encode() + engine_identity, digest_size=12).hexdigest()
+    @property
+    def digest(self) -> str:
+        """A hash of the request, by which a later run knows that the line has not changed."""
+        identity = json.dumps([self.custom_id, self.path, self.problem]) + self.body
+        return hashlib.blake2b(identity.encode(), digest_size=12).hexdigest()
 
 
 class InputFile:

@@ -1,7 +1,7 @@
 """Runs one file of `dspark run-batch`: finds the lines that lack a reply, sends them, and reports the progress.
 
 The input and the output are JSON Lines in OpenAI's batch format. Each reply records a digest of its request, so a run
-can resume an earlier run, and notices if a line, the model or its options have changed since.
+can resume an earlier run, and notices if a line has changed since.
 """
 
 import sys
@@ -56,14 +56,12 @@ class BatchFileJob:
                 continue
             if line.custom_id not in answered_digests:
                 self._pending_ids.add(line.custom_id)
-            # None means that another program wrote the reply.
-            elif answered_digests[line.custom_id] in (line.digest(output.engine_identity), None):
+            elif answered_digests[line.custom_id] in (line.digest, None):  # None: another program wrote the reply
                 self._skipped_count += 1
             else:
                 raise UserError(
-                    f"{output.path} has a reply with the custom_id {line.custom_id!r}, but of another --model or "
-                    f"--config, or to another request than line {line.number} of {source.path}: remove that reply, "
-                    "or name another --output-file"
+                    f"{output.path} has the reply to another request with the custom_id {line.custom_id!r} than line "
+                    f"{line.number} of {source.path}: remove that reply, or name another --output-file"
                 )
         self._ended_count = 0
         self._first_error: str | None = None

@@ -97,6 +97,13 @@ async def test_a_conversation_is_read_as_a_transcript():
     assert transcript in rig.engine.prompts[0]
 
 
+async def test_a_call_may_have_the_extra_fields_of_openai_s_client():
+    call = {"type": "function_call", "name": "rm", "arguments": "{}", "parsed_arguments": {"a": 1}, "created_by": "b"}
+    async with language_model() as rig:
+        assert (await rig.post("/v1/decisions", input=[call], questions=[PREDICATE])).is_success
+    assert "rm({})" in rig.engine.prompts[0]
+
+
 async def test_labels_follow_the_vocabulary():
     async with language_model() as rig:
         rig.engine.judge = lambda prompt: {" AB": 1}
@@ -176,6 +183,8 @@ async def test_a_wrong_request_is_refused_by_its_field_before_any_pass():
         ({"input": [{"role": "user", "content": [image]}]}, "input[0].content[0].type"),
         ({"input": [{"type": "item_reference"}]}, "input[0].type"),
         ({"input": [{"role": "assistant", "tool_calls": [{"function": {"name": "rm"}}]}]}, "input[0].tool_calls"),
+        ({"input": [{"role": "assistant", "arguments": "rm"}]}, "input[0].arguments"),
+        ({"input": [{"type": "function_call", "name": "a", "content": "rm"}]}, "input[0].content"),
         ({"input": [{"role": "user", "content": "a", "images": ["AAAA"]}]}, "input[0].images"),
         ({"chat_template_kwargs": {"enable_thinking": True}}, "chat_template_kwargs"),
         ({"priority": -1}, "priority"),

@@ -29,6 +29,8 @@ from dspark_spark.requests.schema import LabelFields
 _ONLY_TEXT_QUESTIONS = "a question is text: send images with the input"
 _OPTION_COUNT = f"2 to {MAX_OPTIONS}"
 _UNDESCRIBED_TRUE_AND_FALSE = ("", "")
+_CONTENT_FIELDS = {"content", "arguments", "input", "output", "tool_calls", "function_call", "images", "image", "audio"}
+"""The fields in which an item has content, in this API or in another."""
 _String = Annotated[str, Field(description="a string")]
 _TextOrJson = Annotated[
     SkipValidation[str | dict[str, Any] | list[Any]], Field(description="a string, an object or an array")
@@ -59,10 +61,7 @@ class DecisionItem(StrictModel):
 
     def read(self, path: str, media: MediaReader) -> tuple[str, str]:
         """Return the item's heading in a transcript, and its text. Raises ApiError 400."""
-        # A field of another API, such as `tool_calls`, may hold the very thing that the questions are about.
-        if unread_name := next((name for name, value in (self.model_extra or {}).items() if value), None):
-            remedy = 'put text and images into the content, and send each call as an item of the type "function_call"'
-            raise unsupported_parameter(f"{path}.{unread_name}", remedy=remedy)
+        self._refuse_unread_content(path)
         if self.type in (None, "message"):
             role = require_field(self.role, f"{path}.role", '"system", "developer", "user" or "assistant"')
             return role, _read_content(role, self.content, f"{path}.content", media)
@@ -70,6 +69,20 @@ class DecisionItem(StrictModel):
             name = ".".join(filter(None, (self.namespace, require_field(self.name, f"{path}.name", "a string"))))
             return f"tool call {self.call_id or ''}".strip(), f"{name}({self.arguments or self.input or ''})"
         return f"tool result {self.call_id or ''}".strip(), _read_content("tool", self.output, f"{path}.output", media)
+
+    def _refuse_unread_content(self, path: str) -> None:
+        """Refuse content that this type of item does not have, since it may be what the questions are about."""
+        match self.type:
+            case None | "message":
+                read_names = {"content"}
+            case "function_call" | "custom_tool_call":
+                read_names = {"arguments", "input"}
+            case _:
+                read_names = {"output"}
+        for name, value in self:
+            if value and name in _CONTENT_FIELDS and name not in read_names:
+                remedy = 'put text and images into a message\'s content, and each call into a "function_call" item'
+                raise unsupported_parameter(f"{path}.{name}", remedy=remedy)
 
 
 class DecisionChoice(StrictModel):
