@@ -1,5 +1,6 @@
 """Declares `dspark run-batch`, and connects it to a private engine or to a running server."""
 
+import hashlib
 import os
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
@@ -52,7 +53,7 @@ def run_batch(
         check_has_requests(source)
         if os.path.isfile(output_file) and output_file.samefile(input_file):
             raise UserError(f"--output-file {output_file} is the input: name another file")
-        with closing(OutputFile(output_file, _identify_engine(model, config))) as output:
+        with closing(OutputFile(output_file, _digest_engine(model, config))) as output:
             job = BatchFileJob(source, output)
             if job.remaining_count:
                 with _connect(url, api_key_file) if url else _start_engine(model, config) as client:
@@ -65,10 +66,13 @@ def run_batch(
     raise typer.Exit(1 if job.failed_count or job.remaining_count else 0)
 
 
-def _identify_engine(model: str | None, config: Path | None) -> bytes:
-    """Return what a resumed run must share with the earlier run. That is nothing for a server, which may move."""
+def _digest_engine(model: str | None, config: Path | None) -> str:
+    """Return a hash of the model's location and the options, which a resumed run must share. A server has none."""
+    if not (model or config):
+        return ""
+    location = os.path.realpath(model) if model and os.path.exists(model) else model or ""
     options = config.read_bytes() if config and config.is_file() and os.access(config, os.R_OK) else b""
-    return os.fsencode(model or "") + options
+    return hashlib.blake2b(os.fsencode(location) + options, digest_size=6).hexdigest()
 
 
 @contextmanager

@@ -25,7 +25,7 @@ from dspark.system import IS_POSIX
 from dspark.system.files import try_lock
 
 ID_PREFIX = "batch_req_dspark_"
-"""The beginning of an output line's `id`. The digest of its request follows."""
+"""The beginning of an output line's `id`. The digest of its request follows, and then any of its engine."""
 _LINE_START = f'{{"id": "{ID_PREFIX}'.encode()
 
 
@@ -36,18 +36,19 @@ class _StoredReply:
     custom_id: CustomId | None
     digest: str | None
     """The digest of its request, or None if another program has written the line."""
+    engine_digest: str
     is_success: bool
 
 
 class OutputFile:
     """The output of a batch, which is locked against a second run. Its methods raise UserError.
 
-    `engine_identity` stands for the model and options of this run, and enters the digest of each reply.
+    `engine_digest` stands for the model and the options of this run. It is empty if a server answers.
     """
 
-    def __init__(self, path: Path, engine_identity: bytes = b"") -> None:
+    def __init__(self, path: Path, engine_digest: str = "") -> None:
         self.path = path
-        self.engine_identity = engine_identity
+        self._engine_digest = engine_digest
         self._is_stream = path.exists() and not path.is_file()  # a pipe or a terminal, which cannot be read back
         self._has_partial_line = False
         self._file = self._open(path)
@@ -58,9 +59,18 @@ class OutputFile:
 
     def read_answered(self) -> dict[CustomId, str | None]:
         """Return the ids that have a successful reply, each with the digest of its request if that is known."""
+        digests = {}
         with self._explaining_errors():
-            replies = (reply for _, reply in self._read_lines() if reply and reply.is_success)
-            return {reply.custom_id: reply.digest for reply in replies if reply.custom_id is not None}
+            for _, reply in self._read_lines():
+                if reply is None or not reply.is_success or reply.custom_id is None:
+                    continue
+                if self._engine_digest and reply.engine_digest not in ("", self._engine_digest):
+                    raise UserError(
+                        f"{self.path} has replies of another --model or --config: name another --output-file. To keep "
+                        "them and go on with other options, start `dspark serve` and give its --url"
+                    )
+                digests[reply.custom_id] = reply.digest
+        return digests
 
     def prepare(self, pending_ids: Collection[CustomId]) -> None:
         """Remove a half-written last line, and the errors that this run will replace.
@@ -79,8 +89,7 @@ class OutputFile:
             self._repair_last_line()
 
     def append_reply(self, line: BatchLine, reply: InProcessReply) -> None:
-        request_id = reply.body.get("id") or line.digest(self.engine_identity)
-        response = {"status_code": reply.status, "request_id": request_id, "body": reply.body}
+        response = {"status_code": reply.status, "request_id": reply.body.get("id", line.digest), "body": reply.body}
         error = None
         if reply.status != HTTPStatus.OK:
             error = {"code": reply.body["error"].get("code") or "request_failed", "message": reply.error_message}
@@ -93,7 +102,7 @@ class OutputFile:
     def _append(self, line: BatchLine, response: dict[str, Any] | None, error: dict[str, Any] | None) -> None:
         if self._has_partial_line:  # a write has failed, as on a full disk, and its fragment must stay the last line
             return
-        reply_id = ID_PREFIX + line.digest(self.engine_identity)
+        reply_id = f"{ID_PREFIX}{line.digest}_{self._engine_digest}".removesuffix("_")
         record = {"id": reply_id, "custom_id": line.custom_id, "response": response, "error": error}
         raw_line = f"{json.dumps(record)}\n".encode()
         self._has_partial_line = True
@@ -188,8 +197,9 @@ def _parse_reply(raw_line: bytes) -> _StoredReply | None:
         return None
     if not isinstance(custom_id, str | int | None):
         return None
-    _, is_ours, digest = str(record.get("id")).partition(ID_PREFIX)
-    return _StoredReply(custom_id, digest if is_ours else None, is_success)
+    _, is_ours, digests = str(record.get("id")).partition(ID_PREFIX)
+    digest, _, engine_digest = digests.partition("_")
+    return _StoredReply(custom_id, digest if is_ours else None, engine_digest, is_success)
 
 
 def _is_partial_line(raw_line: bytes) -> bool:

@@ -146,7 +146,7 @@ def test_a_file_that_is_no_output_stays_as_it_is(run, output, content):
 
 def test_the_reply_to_another_request_of_the_same_id_is_not_taken(run):
     run(make_line("a", prompt="one"))
-    with pytest.raises(UserError, match=r"custom_id 'a'.* another request than line 1"):
+    with pytest.raises(UserError, match="another request with the custom_id 'a'"):
         run(make_line("a", prompt="two"))
 
 
@@ -168,6 +168,20 @@ def test_the_replies_of_another_model_or_config_are_not_taken(server, tmp_path, 
     with pytest.raises(UserError, match="of another --model or --config"):
         run_with(model, options)
     assert len(server.received) == 1
+    source.write_text(make_line("a") + "\n" + make_line("b"))
+    with pytest.raises(typer.Exit):
+        command.run_batch(source, output, url=f"127.0.0.1:{server.server_port}")
+    assert read_ids(output) == ["a", "b"]
+
+
+def test_a_model_is_known_by_the_place_that_its_path_leads_to(tmp_path):
+    link = tmp_path / "link"
+    link.symlink_to(tmp_path)
+    before = command._digest_engine(str(link), None)
+    assert command._digest_engine(f"{link}/", None) == before
+    link.unlink()
+    link.symlink_to(tmp_path.parent)
+    assert command._digest_engine(str(link), None) != before
 
 
 @pytest.mark.parametrize("is_replaced", [False, True])
