@@ -142,7 +142,10 @@ def _ask_child(path: Path, question: list[str], failure_phrase: str) -> tuple[di
     if crash:
         exceptions = [line.partition(":")[2].strip() for line in lines if line.strip().startswith("what()")]
         reason = f"llama.cpp has crashed ({'; '.join([crash, *exceptions])})"
-    raise ModelConfigError(f"{path} {failure_phrase}, {reason}: fetch or convert the file again")
+    remedy = "fetch or convert the file again"
+    if question[0] == "model" and question[1:3] != ["f16", "f16"]:  # the types of the KV cache
+        remedy = f"leave out --kv-cache-dtype, --cache-type-k and --cache-type-v, or else {remedy}"
+    raise ModelConfigError(f"{path} {failure_phrase}, {reason}: {remedy}")
 
 
 def _print_answer(answer: dict[str, Any]) -> None:
