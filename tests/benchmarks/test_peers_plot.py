@@ -8,10 +8,11 @@ import pytest
 from typer.testing import CliRunner
 
 from dspark.app.cli import app
-from dspark.bench.record import BenchRecord, Repetition
+from dspark.bench.record import Repetition
 from dspark.errors import UserError
 from tests.benchmarks import peers_plot
 from tests.benchmarks.peers_report import result_of
+from tests.benchmarks.server_memory import MemoryRecord
 
 pytestmark = pytest.mark.system
 
@@ -24,7 +25,7 @@ def saved(file, model, rates, encoding="utf-8"):
     cases = {case: {"dspark": repetitions(*rates), peer: repetitions(10, 20, 30)} for case in ("16_t0", "prefill_330")}
     facts = {"target": f"/home/me/{model}", "cores": 2, "turns": 3, "max_tokens": 9, "peer_version": "b7"}
     facts |= {"instruction_sets": ["avx2"], "processor": "Z80", "speculative_config": "{}"}
-    file.write_text(json.dumps(facts | result_of(BenchRecord(cases, memory={"dspark": [1], peer: [1]}))), encoding)
+    file.write_text(json.dumps(facts | result_of(MemoryRecord(cases, memory={"dspark": [1], peer: [1]}))), encoding)
     return str(file)
 
 

@@ -23,7 +23,6 @@ import pytest
 import zmq
 from openai import OpenAI
 
-from dspark.app.serving import standalone
 from dspark.app.serving.endpoints import ready_lines
 from dspark.app.serving.local_worker import LocalWorker, stop_all
 from dspark.random_models.tiny_pair import write_drafter
@@ -31,16 +30,16 @@ from dspark.startup.settings import HttpOptions, ModelOptions
 from dspark_spark.build import LoadedVerifier
 from dspark_spark.engine.runner import EngineRunner
 from tests.conftest import RunningEndpoint, TinyPair, run_endpoint, worker_arguments
+from tests.support import servers
 from tests.support.process_status import process_state
 from tests.support.processes import wait_until
-from tests.support.servers import build_spark
 
 pytestmark = pytest.mark.system
 
 PROMPT = [3, 14, 15, 92, 65, 35]
 TOKENS = 240
 DEADLINE_MS = 300
-BUILD = build_spark
+BUILD = servers.build_spark
 
 
 @dataclass
@@ -128,7 +127,7 @@ def endpoint(packed_pair: TinyPair, worker: LocalWorker) -> Iterator[RunningEndp
         return BUILD(machine, speculative, worker, DEADLINE_MS)
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(standalone, "build_spark", build_hasty)
+        patch.setattr(servers, "build_spark", build_hasty)
         yield from run_endpoint(packed_pair, worker.endpoint, packed_pair.speculative())
 
 
@@ -280,7 +279,7 @@ def pool(packed_pair: TinyPair, tmp_path_factory: pytest.TempPathFactory) -> Ite
         for worker in workers.values():
             worker.wait_ready()
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(standalone, "build_spark", build_pool)
+            patch.setattr(servers, "build_spark", build_pool)
             for endpoint in run_endpoint(packed_pair, None, packed_pair.speculative()):
                 yield Pool(endpoint, Pace(endpoint.spark.engine), file, workers)  # type: ignore[attr-defined]
     finally:

@@ -23,7 +23,9 @@ def trusting(name, entry, data):
     rows = data[slice(*entry["data_offsets"])].reshape(entry["shape"][0], -1)
     return safetensors_file.RawTensor(entry["dtype"], tuple(entry["shape"]), rows)
 
-safetensors_file._tensor, stored_tensor.StoredTensor.__post_init__ = trusting, lambda _: None
+safetensors_file._tensor = trusting
+# A Struct keeps the function that it was defined with.
+stored_tensor.StoredTensor.__post_init__.__code__ = (lambda _: None).__code__
 reading.main(*json.loads(sys.argv[1]))
 """
 
