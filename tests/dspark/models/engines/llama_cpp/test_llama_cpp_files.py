@@ -123,11 +123,9 @@ class TestWithTheLibrary:
 
     @pytest.mark.parametrize(("value_type", "remedy"), [("f16", ": fetch"), ("q8_0", ": leave out --kv-cache-dtype")])
     def test_a_failed_probe_names_the_type_of_the_kv_cache_if_one_was_chosen(self, tmp_path, value_type, remedy):
-        path = write_gguf(
-            tmp_path / "bad.gguf", change=lambda writer, _: writer.add_uint32("gemma2.expert_used_count", 3)
-        )
+        write_gguf(tmp_path / "bad.gguf", change=lambda writer, _: writer.add_uint32("gemma2.expert_used_count", 3))
         with pytest.raises(ModelConfigError, match=remedy):
-            probe.probe_model(path, "digest", LlamaLoadSettings(value_type=value_type))
+            probe.probe_model(tmp_path / "bad.gguf", "digest", LlamaLoadSettings(value_type=value_type))
 
     def test_a_model_is_judged_without_its_weights_and_only_once(self, tmp_path, monkeypatch):
         file = Path(write_gguf(tmp_path / "model.gguf", "lfm2"))
