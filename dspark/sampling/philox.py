@@ -133,10 +133,13 @@ class Keys:
 
     def draw24(self, domain: Domain, position: int, draw: int = 0) -> int:
         """Return a uniform integer in [0, 2**24), for drawing a draft."""
-        return self.draw64(domain, position, draw) >> 40
+        return self._compute_uint64(domain, position, draw) >> 40
 
     def draw64(self, domain: Domain, position: int, draw: int = 0) -> int:
         """Return a uniform integer in [0, 2**64), for a decision of the verifier. Word 0 is its high half."""
+        return self._compute_uint64(domain, position, draw)
+
+    def _compute_uint64(self, domain: Domain, position: int, draw: int) -> int:
         inputs = self.inputs(domain, position, draw)
         if (number := kernels.philox(inputs)) is not None:
             return number

@@ -26,7 +26,8 @@ SUITES = sorted(path.stem for path in VECTORS.glob("*.json") if path.stem != "sc
 
 BENT = """
 import sys
-from dspark_proto.codec_pipe import answer, read_message, write_message
+from dspark_proto.codec_pipe.answers import answer
+from dspark_proto.codec_pipe.messages import read_message, write_message
 while (request := read_message(sys.stdin.buffer)) is not None:
     found = answer(request)
     {bend}

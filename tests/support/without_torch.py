@@ -5,7 +5,7 @@ import pytest
 HIDING = """
 from importlib import machinery, metadata
 find, named = machinery.PathFinder.find_spec, metadata.distribution
-machinery.PathFinder.find_spec = lambda name, *more: None if name == "torch" else find(name, *more)
+machinery.PathFinder.find_spec = lambda name, path=None, target=None: None if name == "torch" else find(name, path)
 metadata.distribution = lambda name: named("no torch" if name == "torch" else name)
 """
 

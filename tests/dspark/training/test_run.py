@@ -137,16 +137,19 @@ def test_the_card_says_what_was_trained(finished: TrainOptions) -> None:
     assert f"{read_progress(finished.output / 'corpus').answer_tokens:,} answer tokens" in card
 
 
-def test_a_finished_run_repeats_only_its_output(finished: TrainOptions, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_finished_run_repeats_only_its_output(finished, monkeypatch, capsys):
     before = files(finished.output / "corpus") | files(finished.output / "checkpoint")
     monkeypatch.setattr(Trainer, "_step", lambda self: pytest.fail("stepped"))
     monkeypatch.setattr(run, "CorpusWriter", lambda *arguments: pytest.fail("wrote a corpus"))
+    capsys.readouterr()
     train(finished)
+    said = "".join(capsys.readouterr())
+    assert ("resuming after step" in said, "starting from" in said) == (True, False)
     assert files(finished.output / "corpus") | files(finished.output / "checkpoint") == before
 
 
 def test_an_interrupted_run_ends_where_a_whole_one_does(
-    finished: TrainOptions, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+    finished: TrainOptions, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Interrupted once while it writes and once while it trains; status 130 both times, the same drafter at the end."""
     options = replace(finished, output=tmp_path)
@@ -170,8 +173,6 @@ def test_an_interrupted_run_ends_where_a_whole_one_does(
         assert calls[stage] >= 3
         assert not (tmp_path / "checkpoint").exists()
     train(options)
-    said = "".join(capsys.readouterr())
-    assert (said.count("starting from"), said.count("resuming after step")) == (1, 1)
     weights = "checkpoint/model.safetensors"
     assert (tmp_path / weights).read_bytes() == (finished.output / weights).read_bytes()
 
