@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from dspark.app.pairing.network.store import FOLDER_VARIABLE as PAIRINGS
+from dspark.app.pairing.network.store_folder import FOLDER_VARIABLE as PAIRINGS
 from dspark.bench.processes import RestartableProcess, cpu_seconds, process_tree
 from dspark.bench.streamed_completions import (
     Body,

@@ -33,7 +33,7 @@ from pathlib import Path
 from typing import Any
 
 from dspark.app.pairing.compute.status import FACTS_KEY
-from dspark.app.pairing.network.store import FOLDER_VARIABLE
+from dspark.app.pairing.network.store_folder import FOLDER_VARIABLE
 from dspark.bench.peer_servers import START_TIMEOUT_S, ComparedCapacity, dspark_child
 from dspark.bench.processes import RestartableProcess, bound_to, cpu_seconds, process_tree
 from dspark.bench.remote_pair import RoleCpus

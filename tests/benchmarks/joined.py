@@ -30,7 +30,7 @@ from contextlib import ExitStack, nullcontext
 from pathlib import Path
 from typing import Any
 
-from dspark.app.pairing.network.store import FOLDER_VARIABLE
+from dspark.app.pairing.network.store_folder import FOLDER_VARIABLE
 from dspark.app.serving.local_worker import free_port
 from dspark.bench.against import THIS, compared
 from dspark.bench.cases import BenchCase, BenchPrompts

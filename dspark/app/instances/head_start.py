@@ -15,7 +15,6 @@ from contextlib import suppress
 from importlib import import_module
 
 from dspark import system
-from dspark.app.instances import registry
 from dspark.process.children import child_processes
 from dspark.process.children.child import Child
 from dspark.process.children.link import Message
@@ -38,10 +37,15 @@ def begin_server() -> None:
 
     On Windows, a child may start only after `system.prepare_process`, which comes too late for this.
     """
+    if not system.IS_POSIX:
+        return
     with suppress(OSError):
-        if system.IS_POSIX and not registry.running():
-            _waiting_servers.append(_spawn_server([ARGUMENTS_FOLLOW], subprocess.PIPE, lambda message: None))
-            atexit.register(cancel)
+        _waiting_servers.append(_spawn_server([ARGUMENTS_FOLLOW], subprocess.PIPE, lambda message: None))
+        atexit.register(cancel)
+        from dspark.app.instances import registry  # only now, since the server would wait for this import
+
+        if registry.running():
+            cancel()
 
 
 def worker_command(*arguments: str) -> list[str]:

@@ -6,6 +6,7 @@ from copy import replace
 from dspark import system
 from dspark.app import console
 from dspark.app.instances import lifetime, registry
+from dspark.app.pairing.network import store_folder
 from dspark.app.roles.request import ServeRequest
 from dspark.app.serving import endpoints, ports
 from dspark.errors import UserError
@@ -40,6 +41,8 @@ def register(request: ServeRequest, endpoint: endpoints.BoundEndpoint, target: s
 
 def has_pairings() -> bool:
     """Return whether any machine has paired with this server through `dspark join`."""
+    if store_folder.is_missing(store_folder.default_folder()):
+        return False
     from dspark.app.pairing.network.store import PairingStore
 
     try:

@@ -17,6 +17,7 @@ from dspark.app.instances import head_start, lifetime, loaded_model
 from dspark.app.roles import public
 from dspark.app.roles.request import ServeRequest
 from dspark.app.serving import (
+    cores,
     default_pair,
     endpoints,
     late_drafter,
@@ -76,6 +77,12 @@ class ServerStartup:
         self.worker_count = 0 if options.workers_file else options.workers
         if options.parent_pid is not None:
             request.context.with_resource(lifetime.tie_to_parent(options.parent_pid))
+        self._worker_threads = process_setup.resolve_threads(self.model)
+        if self._expects_worker_process():
+            # The worker's imports take as long as all that the server does before it needs the worker.
+            thread_variables = cores.choose(self._worker_threads).environment()
+            head_start.begin_worker(progress.make_child_environment() | thread_variables)
+            request.context.call_on_close(head_start.cancel)
         request.context.with_resource(kept_files.keeping())
         security = link_keys.link_security(options.link)
         self.endpoint = endpoints.open_endpoint(http, transport=transport)
@@ -111,21 +118,18 @@ class ServerStartup:
 
     def configure_process(self) -> None:
         """Set the thread counts. The ranks divide the cores. A worker gets all cores, since the ranks wait for it."""
-        self._worker_threads = process_setup.resolve_threads(self.model)
         self.rank_options = self.request.place.options_for_rank(self.model)
         process_setup.prepare(self.rank_options)
         http = self.endpoint.http
         endpoints.check_sampling_options(http.generation_config, http.override_generation_config)
-        if self._expects_worker_process():
-            head_start.begin_worker(progress.make_child_environment())
-            self.request.context.call_on_close(head_start.cancel)
 
     def _expects_worker_process(self) -> bool:
         """Return whether to start a worker before the drafter is chosen, so that it imports on a free core."""
         request = self.request
         has_late_drafter = request.options.single_answer and request.speculative == DEFAULT_SPECULATIVE
         has_free_core = request.place.size == 1 and self._worker_threads > 1 and len(system.allowed_cpus()) > 1
-        return system.IS_POSIX and self.worker_count > 0 and has_free_core and not has_late_drafter
+        needs_worker = self.worker_count > 0 and request.options.data_parallel_size == 1 and not has_late_drafter
+        return system.IS_POSIX and needs_worker and has_free_core
 
     def serve(self, target: DescribedTarget | None = None) -> None:
         """Plan, download, load and serve until a signal. `target` is given if it has been described already."""

@@ -78,18 +78,25 @@ def collect_all() -> None:
 
 
 def schedule_huge_pages(delay_s: float) -> threading.Timer:
-    """Start a timer that asks Linux to put the existing objects into huge pages, unless those are switched off.
+    """Start a timer that asks Linux to put all objects into huge pages, unless those are switched off.
 
     A decode step touches objects all over the heap, after the forward pass has evicted their page tables from the CPU.
     """
-    addresses = []
-    if huge_pages.are_offered():
-        # Written as one C call, so that it holds the GIL throughout: while the list of all objects exists, another
-        # thread would fail to resize a tuple that it is building. `map(..., [None])` defers the call into that C call.
-        addresses = list(
-            map(id, islice(chain.from_iterable(map(gc.get_objects, [None])), 0, None, _OBJECTS_PER_SAMPLE))
-        )
-    timer = threading.Timer(delay_s, huge_pages.collapse, [addresses])
+    timer = threading.Timer(delay_s, _move_to_huge_pages)
     timer.daemon = True
     timer.start()
     return timer
+
+
+def _move_to_huge_pages() -> None:
+    """Find the pages of all objects, which takes too long for the start (30 ms), and collapse them."""
+    if not huge_pages.are_offered():
+        return
+    was_frozen = gc.get_freeze_count() > 0
+    gc.unfreeze()  # frozen objects are not listed
+    # Written as one C call, so that it holds the GIL throughout: while the list of all objects exists, another
+    # thread would fail to resize a tuple that it is building. `map(..., [None])` defers the call into that C call.
+    addresses = list(map(id, islice(chain.from_iterable(map(gc.get_objects, [None])), 0, None, _OBJECTS_PER_SAMPLE)))
+    if was_frozen:
+        gc.freeze()
+    huge_pages.collapse(addresses)

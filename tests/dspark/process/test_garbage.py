@@ -45,7 +45,9 @@ def test_huge_pages_are_asked_for_unless_the_system_has_none(tmp_path, monkeypat
         file.write_text(setting)
     monkeypatch.setattr("ctypes.CDLL", lambda name: libc)
     monkeypatch.setattr(huge_pages, "SETTING_FILE", file)
-    garbage.schedule_huge_pages(0).join()
+    with garbage.freeze_existing_objects():
+        garbage.schedule_huge_pages(0).join()
+        assert gc.get_freeze_count() > len(mine)
     ranges = [call.args[:2] for call in libc.madvise.call_args_list]
     assert any(start % size == 0 and start <= id(one) < start + size for start, size in ranges for one in mine) == asks
 

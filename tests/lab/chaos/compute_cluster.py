@@ -29,7 +29,7 @@ import numpy as np
 import psutil
 
 from dspark.app.pairing.compute.status import FACTS_KEY
-from dspark.app.pairing.network.store import FOLDER_VARIABLE
+from dspark.app.pairing.network.store_folder import FOLDER_VARIABLE
 from dspark.app.serving.local_worker import ReservedPort
 from dspark.bench.processes import RestartableProcess, process_tree
 from dspark.models.segments import Segment

@@ -44,7 +44,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from dspark.app.pairing.network.store import FOLDER_VARIABLE, PairingStore
+from dspark.app.pairing.network.store import PairingStore
+from dspark.app.pairing.network.store_folder import FOLDER_VARIABLE
 from dspark.app.serving.local_worker import ReservedPort
 from dspark.bench.processes import RestartableProcess
 from tests.lab.chaos.cluster import Cluster, command_of, common_options, start_endpoint

@@ -5,7 +5,7 @@ from contextlib import contextmanager
 import httpx
 import pytest
 
-from dspark.app.pairing.network.store import FOLDER_VARIABLE
+from dspark.app.pairing.network.store_folder import FOLDER_VARIABLE
 from tests.dspark.app.pairing.conftest import free_place
 from tests.e2e import roles
 from tests.support.processes import child

@@ -15,7 +15,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from dspark.app.pairing.compute.control import SHARE_PARTS
-from dspark.app.pairing.network.store import default_folder
+from dspark.app.pairing.network.store_folder import default_folder
 from dspark.errors import UserError
 from dspark.process.files import shared_files
 from dspark.startup.memory_use import GIB

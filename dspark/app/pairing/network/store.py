@@ -35,14 +35,13 @@ from typing import Annotated, Literal
 from pydantic import AwareDatetime, BaseModel, ConfigDict, Field, TypeAdapter, ValidationError
 
 from dspark import system
+from dspark.app.pairing.network.store_folder import FOLDER_VARIABLE, default_folder, is_missing
 from dspark.errors import UserError
-from dspark.process.files.user_folders import user_folder
 from dspark_proto.join.fields import Name, Text
 from dspark_proto.join.messages import MEMORY
 
 logger = logging.getLogger(__name__)
 
-FOLDER_VARIABLE = "DSPARK_PAIRINGS"
 _NOTE_SUFFIX = ".note"
 _NOTE_FIELDS = {"typed", "reached", "offers", "release", "seen"}
 _SEEN_INTERVAL = timedelta(minutes=10)
@@ -110,23 +109,6 @@ def machine_name() -> str:
     return sanitized[:40] or "machine"
 
 
-def default_folder() -> Path:
-    config_folder = user_folder("config") / "pairings"
-    return Path(os.path.expanduser(os.environ.get(FOLDER_VARIABLE) or config_folder))
-
-
-def _is_missing(path: Path) -> bool:
-    """Return True only if the system says that `path` does not exist.
-
-    Another error may be transient. It must not count as a revocation, which makes the guest forget its host for good.
-    """
-    try:
-        os.stat(path)
-    except OSError as error:
-        return isinstance(error, FileNotFoundError | NotADirectoryError)
-    return False
-
-
 def _apply_note(pairing: Pairing, file: Path) -> Pairing:
     """Return `pairing` updated from the note in `file`, or unchanged if the note is missing or damaged."""
     with suppress(OSError, ValidationError):
@@ -184,7 +166,7 @@ class PairingStore:
 
     def pairings(self, role: Role | None = None) -> list[Pairing]:
         """Return the pairings whose other machine has `role`, or all, the oldest first. Damaged files are skipped."""
-        if _is_missing(self.folder):
+        if is_missing(self.folder):
             return []
         with self._access_folder():
             names = fnmatch.filter(os.listdir(self.folder), f"{role or '*'}-*.json")  # `glob` hides errors
@@ -220,7 +202,7 @@ class PairingStore:
 
     def has(self, pairing: Pairing) -> bool:
         """Return whether the pairing's file exists. An error other than its absence counts as existing."""
-        return not _is_missing(self._pairing_file(pairing))
+        return not is_missing(self._pairing_file(pairing))
 
     def is_revoked(self, pairing: Pairing) -> bool:
         """Return whether the pairing has been deleted from a folder that is still this machine's.

@@ -13,7 +13,8 @@ from dspark.app.pairing import inviting
 from dspark.app.pairing.network import codes, ports
 from dspark.app.pairing.network.addresses import HostAddress, parse_address
 from dspark.app.pairing.network.guest import Connected, Disconnected
-from dspark.app.pairing.network.store import FOLDER_VARIABLE, PairingStore
+from dspark.app.pairing.network.store import PairingStore
+from dspark.app.pairing.network.store_folder import FOLDER_VARIABLE
 from dspark.errors import UserError
 from dspark.startup.settings import JoiningOptions
 from dspark_proto.join import pairing

@@ -12,7 +12,7 @@ from dspark.app.pairing.network import dialing, discovery, guest, networks
 from dspark.app.pairing.network.addresses import HostAddress
 from dspark.app.pairing.network.guest import Connected, Disconnected
 from dspark.app.pairing.network.host import PairingHost
-from dspark.app.pairing.network.store import FOLDER_VARIABLE
+from dspark.app.pairing.network.store_folder import FOLDER_VARIABLE
 from dspark.startup.settings import JoiningOptions
 from dspark_proto.join.messages import COMPUTE, MEMORY
 from tests.dspark.app.launcher import hosts
