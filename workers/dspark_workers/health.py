@@ -22,7 +22,7 @@ from dspark import __version__
 from dspark.errors import HungError, UserError
 from dspark.process.health.alarms import Alarms
 from dspark.process.health.process_metrics import ProcessCollector
-from dspark.process.health.progress import Watchdog
+from dspark.process.health.watchdog import Watchdog
 from dspark.process.output import logs
 from dspark_workers.worker import Worker
 

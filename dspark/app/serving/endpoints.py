@@ -245,7 +245,9 @@ def ignored_by_tokenizer(target: SourceOutline) -> list[str]:
     """Return the keys of a GGUF's tokenizer that have no effect."""
     from dspark.models.text.tokenizer import ChatTokenizer
     from dspark.targets import ignored_keys
-    from dspark_spark.http.infill.fim_tokens import find_fim_tokens
+
+    with garbage.importing():
+        from dspark_spark.http.infill.fim_tokens import find_fim_tokens
 
     if target.gguf is None:
         return []

@@ -22,6 +22,7 @@ from dspark.errors import UserError
 from dspark.images.interface import ImageEncoder, NoImageEncoder
 from dspark.models.engines.engine import ModelEngine
 from dspark.process.installation import packages
+from dspark.process.memory import garbage
 from dspark.startup.cache_limits import NO_LIMITS, UNLIMITED, CacheLimits
 from dspark.startup.request import AUTO, given_or
 from dspark.startup.settings import ModelOptions
@@ -103,8 +104,9 @@ class ResolvedModel(Struct, frozen=True, kw_only=True):
 
 def describe(options: ModelOptions, place: RankPlacement | None = None) -> DescribedTarget:
     """Locate the target and choose its engine, without downloading its weights."""
-    from dspark.startup import image_limits, steps
-    from dspark.targets.source import locate
+    with garbage.importing():
+        from dspark.startup import image_limits, steps
+        from dspark.targets.source import locate
 
     _refuse_contradictions(options)
     engine_options = replace(process_setup.engine_options(options), role="verifier")

@@ -10,6 +10,7 @@ from contextlib import contextmanager
 
 from dspark.errors import HungError
 from dspark.process.health import progress
+from dspark.process.health.watchdog import Watchdog
 from dspark.process.output import logs
 
 
@@ -17,7 +18,7 @@ from dspark.process.output import logs
 def exiting_if_hung() -> Iterator[None]:
     """Watch the running event loop during the block, and exit the process if it hangs."""
     loop = asyncio.get_running_loop()
-    watchdog = progress.Watchdog("the server's event loop", _exit)
+    watchdog = Watchdog("the server's event loop", _exit)
 
     def note_progress() -> None:
         watchdog.progress_count += 1

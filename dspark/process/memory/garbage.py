@@ -44,6 +44,18 @@ def age_existing_objects() -> None:
         gc.unfreeze()
 
 
+@contextmanager
+def importing() -> Iterator[None]:
+    """Keep the collector from scanning the objects of a large import, which are no garbage."""
+    gc.collect(0)  # earlier garbage must not grow old with them
+    gc.disable()
+    try:
+        yield
+    finally:
+        age_existing_objects()
+        gc.enable()
+
+
 def _skip_final_collection() -> None:
     if "triton" not in sys.modules:  # its bindings print long leak warnings if objects stay frozen
         gc.freeze()

@@ -24,6 +24,7 @@ from numpy.typing import NDArray
 from dspark.errors import HungError
 from dspark.models.text.pairs import PairFormat, TokenSequence
 from dspark.process.health import progress
+from dspark.process.health.watchdog import Watchdog
 from dspark_spark.engine.expected_times import ExpectedTimes, estimate_chunk_work
 from dspark_spark.monitoring.metrics import ServerMetrics
 
@@ -93,7 +94,7 @@ class EmbeddingEngine:
         self._scheduler: asyncio.Task[None] | None = None
         self._passes: queue.SimpleQueue[tuple[list[TokenSequence], Future[Vectors]] | None] = queue.SimpleQueue()
         """The inputs and the future of each pass, for the thread. None ends the thread."""
-        self._watchdog = progress.Watchdog("the engine", self._report_hang)
+        self._watchdog = Watchdog("the engine", self._report_hang)
         self._thread = threading.Thread(target=self._compute_passes, name="dspark-engine", daemon=True)
         self._expected_times = ExpectedTimes(embedder.weight_bytes)
 

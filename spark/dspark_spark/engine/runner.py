@@ -18,7 +18,7 @@ from contextlib import contextmanager
 from dspark.errors import DeviceFailedError, GroupBrokenError, HungError, WeightsChangedError
 from dspark.models.segments import Target
 from dspark.process.children import link as parent_link
-from dspark.process.health.progress import Watchdog
+from dspark.process.health.watchdog import Watchdog
 from dspark_spark.drafting.source import DraftSource
 from dspark_spark.engine.api import Delta, GenerateRequest, OutageError
 from dspark_spark.engine.batch import ForwardBatch

@@ -14,7 +14,7 @@ from typing import Any, Protocol, runtime_checkable
 
 from dspark.errors import GroupBrokenError, describe_error
 from dspark.models.segments import Target
-from dspark.process.health.progress import Watchdog
+from dspark.process.health.watchdog import Watchdog
 from dspark.process.memory import garbage
 from dspark.process.output import logs
 from dspark_spark.engine.cache.hand_over import HandOverLimits

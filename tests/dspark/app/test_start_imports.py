@@ -14,7 +14,7 @@ SERVER = ["dspark.app.commands.serving", "dspark.startup.steps", "dspark_spark.b
 @pytest.mark.parametrize(
     ("modules", "unwanted"),
     [
-        (BEFORE_SPAWNING, ["msgspec", "dspark_proto.prefix", "msgpack", "psutil", "typer"]),
+        (BEFORE_SPAWNING, ["logging", "msgspec", "dspark_proto.prefix", "msgpack", "psutil", "typer"]),
         (CLIENT, ["dspark_proto.messages", "gguf", "jinja2", "numpy", "tokenizers"]),
         (BEFORE_THE_WORKER, ["dspark.startup.speculative", "dspark_spark", "gguf", "jinja2", "tokenizers"]),
         (

@@ -1,6 +1,7 @@
 """A serving process's collector leaves out what was loaded at the start."""
 
 import gc
+import weakref
 from concurrent.futures import ThreadPoolExecutor
 from unittest.mock import Mock
 
@@ -22,6 +23,19 @@ def test_old_objects_are_not_walked_until_the_server_has_ended_in_any_way():
     with pytest.raises(RuntimeError, match="walked: False"):
         serve()
     assert walked()
+
+
+def test_an_import_is_not_scanned_but_earlier_garbage_is_freed():
+    gc.collect()
+    cycle = Mock()
+    cycle.itself = cycle
+    is_alive = weakref.ref(cycle)
+    del cycle
+    with garbage.importing():
+        collections = gc.get_stats()
+        kept = [[] for _ in range(100_000)]
+    assert (gc.get_stats(), gc.isenabled(), is_alive()) == (collections, True, None)
+    assert not any(young is kept for young in gc.get_objects(0))
 
 
 def test_a_command_collects_seldom_while_it_loads_and_as_usual_once_it_serves():

@@ -9,6 +9,7 @@ import pytest
 from dspark.app.multi_model.load_progress import LoadProgress, LoadResourceUsage
 from dspark.process.children.restart import FailureHistory, RestartPolicy
 from dspark.process.health import progress
+from dspark.process.health.watchdog import Watchdog
 from dspark_spark.engine.expected_times import ExpectedTimes
 
 
@@ -85,7 +86,7 @@ def test_a_thread_that_polls_is_not_taken_for_a_starved_one():
 def test_the_wait_for_a_peer_gets_twice_its_own_deadline(monkeypatch):
     monkeypatch.setattr(progress, "TICK_S", 0.01)
     hangs = queue.SimpleQueue()
-    watchdog = progress.Watchdog("the test", hangs.put, read_peer_wait_s=lambda: 1.0)
+    watchdog = Watchdog("the test", hangs.put, read_peer_wait_s=lambda: 1.0)
     with watchdog.watching(deadline_s=0.1):
         assert "no progress for 2 s" in str(hangs.get(timeout=60))
 
