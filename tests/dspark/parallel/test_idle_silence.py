@@ -111,7 +111,7 @@ def test_ranks_in_an_exchange_outlast_a_silence_until_a_request_arrives(clock, m
             progress = []
             if rank == 0:
                 target = GroupTarget.__new__(GroupTarget)
-                target._rank = SimpleNamespace(group=group)
+                target._group = group
                 target.report_waits(lambda: progress.append(clock[0]))
                 core = SimpleNamespace(model=target, busy=False, has_arrivals=lambda: clock[0] >= arrival_s)
                 outlast_idle_silence(core)
