@@ -13,6 +13,7 @@ from .base import TransportError
 from .renewal import AutoReloaded
 from .secret_keys import tls_context
 from .security import Security, TlsFiles, read_private
+from .tls_socket import IsolatedTlsSocket
 
 _SAME_CA: Final = "both ends need the --tls-ca that signed the other's certificate"
 _REMEDY_BY_KEYWORD: Final = {
@@ -69,6 +70,7 @@ def _context(protocol: int, files: TlsFiles) -> ssl.SSLContext:
             raise TransportError(f"{path}: OpenSSL opens this file several times, so it cannot be piped: give its path")
     read_private(files.key)  # only to check its permissions, since the ssl module takes a path
     context = ssl.SSLContext(protocol)
+    context.sslsocket_class = IsolatedTlsSocket
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     context.verify_mode = ssl.CERT_REQUIRED
     try:
