@@ -66,7 +66,8 @@ def print_in_child(files, *paths):
 )
 def test_every_read_of_a_pipe_gives_what_a_file_would(read, piped, tmp_path):
     file = tmp_path / "key"
-    curve.write_curve_keys(file)
+    file.touch(0o600)
+    file.write_text("a1b2c" * 8 + "\n")  # a random CURVE key may end in a colon, and then looks like an API key's label
     pipe = piped(file.read_text())
     assert [read(pipe), read(pipe)] == [read(file)] * 2
 
