@@ -15,11 +15,11 @@ from typing import Any
 import httptools
 import msgspec
 from uvicorn.protocols.http.flow_control import FlowControl
+from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol
 
 from dspark import system
 from dspark_spark.requests import router_protocol
 from dspark_spark.requests.errors import JSON_TYPE, ApiError, bad_request, unavailable
-from dspark_spark.requests.optional_host import OptionalHostConnection
 
 logger = logging.getLogger(__name__)
 
@@ -56,7 +56,7 @@ class ConnectionLimits(msgspec.Struct, frozen=True):
     linger_s: float = 0.0
 
 
-class LimitedConnection(OptionalHostConnection):
+class LimitedConnection(HttpToolsProtocol):
     """uvicorn's connection with `ConnectionLimits`. Its errors have OpenAI's JSON format.
 
     With `tls`, it accepts only HTTPS. With `router_tls`, `dspark router` may ask for TLS in its first bytes.

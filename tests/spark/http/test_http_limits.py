@@ -22,7 +22,10 @@ from tests.support.processes import wait_until
 TEXT = "/v1/completions"
 ALPHA, BETA, GAMMA, DELTA = (letter * 32 for letter in "abcd")
 BODY = b'{"prompt": "x", "stream": true}'
-POST = b"POST /v1/completions HTTP/1.1\r\nContent-Type: application/json\r\nContent-Length: %d\r\n\r\n" % len(BODY)
+POST = (
+    b"POST /v1/completions HTTP/1.1\r\nHost: localhost\r\n"
+    b"Content-Type: application/json\r\nContent-Length: %d\r\n\r\n" % len(BODY)
+)
 
 
 def bearer(key):
@@ -43,10 +46,10 @@ def refusal(connection):
 
 
 @pytest.mark.parametrize("header_count", [0, 2])
-def test_a_request_is_served_with_any_number_of_host_headers(endpoint, header_count):
+def test_a_request_without_exactly_one_host_header_is_refused(endpoint, header_count):
     headers = b"Host: localhost\r\n" * header_count
     with connect(endpoint, b"GET /health HTTP/1.1\r\n" + headers + b"\r\n") as connection:
-        assert connection.recv(100).startswith(b"HTTP/1.1 200")
+        assert refusal(connection) == (400, "invalid_http")
 
 
 @pytest.fixture
@@ -162,10 +165,10 @@ def test_an_idle_connection_makes_room_and_a_busy_one_does_not(serve_with):
 @pytest.mark.parametrize("piece_bytes", [7, 1 << 20])
 def test_an_offer_to_upgrade_is_passed_over(endpoint, caplog, protocol, piece_bytes):
     offer = b"Upgrade: %s\r\nConnection: Upgrade, HTTP2-Settings\r\nContent-Type: application/json\r\n" % protocol
-    post = b"POST /v1/completions HTTP/1.1\r\n" + offer
+    post = b"POST /v1/completions HTTP/1.1\r\nHost: localhost\r\n" + offer
     padded = BODY + b" " * min(piece_bytes, 100_000)  # a body may be larger than a head
     sent = post + b"Content-Length: %d\r\n\r\n%s" % (len(padded), padded)
-    sent += b"GET /health HTTP/1.1\r\n" + offer + b"\r\n"
+    sent += b"GET /health HTTP/1.1\r\nHost: localhost\r\n" + offer + b"\r\n"
     sent += post + b"Transfer-Encoding: chunked\r\n\r\n%x\r\n%s\r\n0\r\n\r\n" % (len(BODY), BODY)
     sent += post + b"Connection: close\r\nContent-Length: %d\r\n\r\n%s" % (len(BODY), BODY)
     with connect(endpoint) as connection, connection.makefile("rb") as answers:

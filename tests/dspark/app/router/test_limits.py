@@ -19,11 +19,12 @@ pytestmark = [pytest.mark.system, pytest.mark.skipif(not system.IS_LINUX, reason
 
 FEW_FILES = ("prlimit", "--nofile=1024")
 MAX_CONNECTIONS = 384
-CHUNKED_HEAD = f"POST {TEXT} HTTP/1.1\r\ncontent-type: application/json\r\ntransfer-encoding: chunked\r\n\r\n".encode()
+HEAD_START = f"POST {TEXT} HTTP/1.1\r\nhost: localhost\r\ncontent-type: application/json\r\n"
+CHUNKED_HEAD = f"{HEAD_START}transfer-encoding: chunked\r\n\r\n".encode()
 
 
 def upload_head(length):
-    return f"POST {TEXT} HTTP/1.1\r\ncontent-type: application/json\r\ncontent-length: {length}\r\n\r\n".encode()
+    return f"{HEAD_START}content-length: {length}\r\n\r\n".encode()
 
 
 def is_answered(client, url):

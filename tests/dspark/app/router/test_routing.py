@@ -102,7 +102,7 @@ def test_keys_and_limits_hold_at_the_router_and_replicas_get_the_cache_scope(tmp
     keys.write_text("alice-key\nbob-key\n")
     cluster = Cluster(tmp_path, stack, slots=8, api_key_file=keys, max_requests_per_key=1)
     cluster.start(f"--api-key-file={keys}", "--max-requests-per-key=3")
-    unsent_body = cluster.connect(b"POST /v1/completions HTTP/1.1\r\ncontent-length: 999\r\n\r\n")
+    unsent_body = cluster.connect(b"POST /v1/completions HTTP/1.1\r\nhost: localhost\r\ncontent-length: 999\r\n\r\n")
     assert unsent_body.recv(12) == b"HTTP/1.1 401"
     assert cluster.client.get("/metrics").status_code == 401
     assert [answer.status for answer in cluster.hold(4, headers=KEYS["alice"])] == [200, 200, 200, 429]
