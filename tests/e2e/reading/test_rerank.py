@@ -92,6 +92,14 @@ async def test_a_score_is_read_after_what_the_template_writes_before_an_answer(o
 
 
 @both_kinds
+async def test_the_other_fields_of_a_document_come_back_and_are_not_ranked(serve):
+    document = {"title": "!!!", "text": "!", "source": {"id": 7}}
+    async with serve() as rig:
+        (result,) = (await rig.post("/rerank", query="q", documents=[document])).json()["results"]
+    assert result == {"index": 0, "relevance_score": pytest.approx(sigmoid(1)), "document": document}
+
+
+@both_kinds
 async def test_a_long_document_is_cut_only_on_request(serve):
     long = "!!" + "x" * 100_000
     async with serve() as rig:

@@ -176,4 +176,4 @@ class CrossEncoderRoutes(EncoderRoutes):
         if admission.is_validate_only(request):
             return json_response({}, headers=headers)
         scores = to_scores(await self._await_engine(self.engine.score(pairs))) if pairs else []
-        return json_response(build_ranking(fields, model, texts, scores, token_count), headers=headers)
+        return json_response(build_ranking(fields, model, scores, token_count), headers=headers)

@@ -47,7 +47,7 @@ class DecoderReranker(Struct, frozen=True):
         body: object = {}
         if readings is not None:
             scores = [yes for yes, _ in readings.probabilities]
-            body = build_ranking(fields, model, texts, scores, readings.prompt_tokens)
+            body = build_ranking(fields, model, scores, readings.prompt_tokens)
         return json_response(body, headers=await ignored_headers(fields))
 
 
