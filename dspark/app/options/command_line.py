@@ -17,6 +17,8 @@ if TYPE_CHECKING:
 
 MODEL_COMMANDS = ("serve", "spark", "worker")
 """The commands that run a model. Only they accept the harmless options of other servers."""
+_INPUT_FLAGS = frozenset({"--input-file", "--prompt", "--prompts", "--requests"})
+"""The options that give a command its one input. Where they take a number instead, they are settings."""
 _FLAG_PATTERN = re.compile(r"--?[A-Za-z]")
 _IGNORE_REASONS_KEY = "dspark.ignored_options"
 """The key in a context's `meta` of the reasons why options were ignored, by their flags."""
@@ -70,6 +72,15 @@ def resolve_aliases(context: Any, words: list[str]) -> list[str]:
             value_count = min(options[canonical_flag].nargs, len(remaining))
             resolved_words += [remaining.popleft() for _ in range(value_count)]  # a value may look like a flag
     return resolved_words
+
+
+def refuse_repeated_input(context: Any, words: list[str]) -> None:
+    """Fail if an input is given twice. The parser would keep only the last value, which is right for a setting."""
+    _, _, given_options = context.command.make_parser(context).parse_args(list(words))
+    for option in given_options:
+        is_input = _INPUT_FLAGS.intersection(option.opts) and not isinstance(option.default, int)
+        if is_input and given_options.count(option) > 1:
+            context.fail(f"Option '{option.opts[0]}' can be given only once: join the inputs into one.")
 
 
 def _split_option(word: str) -> tuple[str, str | None]:

@@ -104,6 +104,7 @@ class PlainHelpCommand(TyperCommand):
         if not set(args) & set(ctx.help_option_names):
             systems.check_command(ctx)
         args = command_line.resolve_aliases(ctx, args)
+        command_line.refuse_repeated_input(ctx, args)
         ctx.meta[ARGUMENTS] = list(args)
         ctx.meta[HELP_ALL] = HELP_ALL in args
         remaining = super().parse_args(ctx, args)

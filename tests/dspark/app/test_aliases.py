@@ -71,6 +71,26 @@ def test_the_words_for_the_models_own_context(word):
 
 
 @pytest.mark.parametrize(
+    "words",
+    [
+        "run-batch -i a -i b -o out",
+        "run-batch -ia --input_file=b -o out",
+        "chat --prompt a --prompt b",
+        "train --prompts a --prompts b",
+        "bench spec --requests a --requests b",
+    ],
+)
+def test_a_second_input_does_not_replace_the_first(words):
+    assert "only once" in refusal(*words.split())
+
+
+def test_the_last_of_a_repeated_setting_wins():
+    assert parsed("serve", "--port", "1", "--port", "2")["port"] == 2
+    bench_spec = ROOT.commands["bench"].commands["spec"]
+    assert bench_spec.make_context("spec", ["--prompts", "1", "--prompts", "2"]).params["prompts"] == 2
+
+
+@pytest.mark.parametrize(
     ("words", "said"),
     [
         ("serve -ot exps=CPU", "-ot: .*--n-cpu-moe"),
