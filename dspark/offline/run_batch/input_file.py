@@ -37,6 +37,7 @@ class BatchLine:
     body: str = ""
     choices: int = 1
     """The number of completions that the request asks for (its `n`)."""
+    names_model: bool = False
     problem: str | None = None
 
     @property
@@ -130,4 +131,4 @@ def _read_request(number: int, custom_id: CustomId, record: dict[str, Any]) -> B
         raise ValueError("body: give the request as a JSON object")
     fields = {name: value for name, value in body.items() if name not in _STREAM_FIELDS}
     choices = max(body["n"], 1) if isinstance(body.get("n"), int) else 1
-    return BatchLine(number, custom_id, path, json.dumps(fields), choices)
+    return BatchLine(number, custom_id, path, json.dumps(fields), choices, names_model=bool(body.get("model")))

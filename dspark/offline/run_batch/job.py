@@ -49,15 +49,19 @@ class BatchFileJob:
         self._output = output
         self._pending_ids: set[CustomId] = set()
         self._skipped_count = 0
-        answered_digests = output.read_answered()
+        self._default_model: object = None
+        """The model that has answered the lines that name none."""
+        answered = output.read_answered()
         for line in source.read_lines():
             self.line_count += 1
             if line.custom_id is None:
                 continue
-            if line.custom_id not in answered_digests:
+            if line.custom_id not in answered:
                 self._pending_ids.add(line.custom_id)
-            elif answered_digests[line.custom_id] in (line.digest, None):  # None: another program wrote the reply
+            elif answered[line.custom_id].digest in (line.digest, None):  # None: another program wrote the reply
                 self._skipped_count += 1
+                if not line.names_model:
+                    self._default_model = self._default_model or answered[line.custom_id].model
             else:
                 raise UserError(
                     f"{output.path} has the reply to another request with the custom_id {line.custom_id!r} than line "
@@ -107,6 +111,13 @@ class BatchFileJob:
         line = self._in_flight.pop(number, None)
         if line is None:  # `exchange` repeats a delivery that Ctrl-C has interrupted
             return
+        if not line.names_model and (model := reply.body.get("model")):
+            self._default_model = self._default_model or model
+            if model != self._default_model:
+                raise UserError(
+                    f"{self._output.path} has replies of the model {self._default_model!r}, but {model!r} now answers: "
+                    "serve the first model again, or name another --output-file"
+                )
         self._output.append_reply(line, reply)
         self._ignored_fields.update(reply.ignored_fields.replace(",", " ").split())
         self._count_ended(None if reply.status == HTTPStatus.OK else f"line {number}: {reply.error_message}")

@@ -30,7 +30,7 @@ _LINE_START = f'{{"id": "{ID_PREFIX}'.encode()
 
 
 @dataclass(frozen=True, slots=True)
-class _StoredReply:
+class StoredReply:
     """The parts of an existing output line that are needed to resume."""
 
     custom_id: CustomId | None
@@ -38,6 +38,8 @@ class _StoredReply:
     """The digest of its request, or None if another program has written the line."""
     engine_digest: str
     is_success: bool
+    model: object
+    """The `model` of the response's body, or None if it has none."""
 
 
 class OutputFile:
@@ -57,9 +59,9 @@ class OutputFile:
         with suppress(OSError):  # `_append` has already reported a failed write
             self._file.close()
 
-    def read_answered(self) -> dict[CustomId, str | None]:
-        """Return the ids that have a successful reply, each with the digest of its request if that is known."""
-        digests = {}
+    def read_answered(self) -> dict[CustomId, StoredReply]:
+        """Return the successful replies by their ids."""
+        replies = {}
         with self._explaining_errors():
             for _, reply in self._read_lines():
                 if reply is None or not reply.is_success or reply.custom_id is None:
@@ -69,8 +71,8 @@ class OutputFile:
                         f"{self.path} has replies of another --model or --config: name another --output-file. To keep "
                         "them and go on with other options, start `dspark serve` and give its --url"
                     )
-                digests[reply.custom_id] = reply.digest
-        return digests
+                replies[reply.custom_id] = reply
+        return replies
 
     def prepare(self, pending_ids: Collection[CustomId]) -> None:
         """Remove a half-written last line, and the errors that this run will replace.
@@ -78,7 +80,7 @@ class OutputFile:
         These are the errors of `pending_ids`, and dspark's errors for input lines without an id.
         """
 
-        def is_outdated(reply: _StoredReply | None) -> bool:
+        def is_outdated(reply: StoredReply | None) -> bool:
             if reply is None or reply.is_success:
                 return False
             return reply.custom_id in pending_ids or (reply.custom_id is None and reply.digest is not None)
@@ -126,7 +128,7 @@ class OutputFile:
                 raise UserError(f"--output-file {self.path}: another `dspark run-batch` is writing it")
         return file
 
-    def _read_lines(self) -> Iterator[tuple[bytes, _StoredReply | None]]:
+    def _read_lines(self) -> Iterator[tuple[bytes, StoredReply | None]]:
         """Yield each line with its reply, which is None for a blank line and for half a last line."""
         if self._is_stream:
             return
@@ -187,19 +189,20 @@ def _is_still_at(descriptor: int, path: Path) -> bool:
         return False
 
 
-def _parse_reply(raw_line: bytes) -> _StoredReply | None:
+def _parse_reply(raw_line: bytes) -> StoredReply | None:
     try:
         record = json.loads(raw_line.decode("utf-8-sig"))
         custom_id = record["custom_id"]
         response = record["response"] or {}
         is_success = not record["error"] and response.get("status_code") == HTTPStatus.OK
+        model = response["body"].get("model") if isinstance(response.get("body"), dict) else None
     except ValueError, LookupError, TypeError, AttributeError, RecursionError:
         return None
     if not isinstance(custom_id, str | int | None):
         return None
     _, is_ours, digests = str(record.get("id")).partition(ID_PREFIX)
     digest, _, engine_digest = digests.partition("_")
-    return _StoredReply(custom_id, digest if is_ours else None, engine_digest, is_success)
+    return StoredReply(custom_id, digest if is_ours else None, engine_digest, is_success, model)
 
 
 def _is_partial_line(raw_line: bytes) -> bool:

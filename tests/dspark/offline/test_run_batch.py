@@ -8,6 +8,7 @@ import threading
 import tracemalloc
 from contextlib import closing, nullcontext
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
 
 import pytest
 import typer
@@ -33,6 +34,8 @@ class EchoHandler(BaseHTTPRequestHandler):
     def do_POST(self):
         body = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
         self.server.received.append(body)
+        if self.server.models:
+            body = body | {"model": self.server.models.pop(0)}
         status = self.server.statuses.pop(0) if self.server.statuses else body.get("status", 200)
         if status is not None:
             self._answer(status, body if status == 200 else {"error": {"message": "refused", "code": "no"}})
@@ -53,6 +56,7 @@ def server(monkeypatch):
     with ThreadingHTTPServer(("127.0.0.1", 0), EchoHandler) as echo:
         echo.received = []
         echo.statuses = []
+        echo.models = []
         echo.health_status = 200
         echo.authorization = None
         threading.Thread(target=echo.serve_forever, args=(0.01,), daemon=True).start()
@@ -172,6 +176,34 @@ def test_the_replies_of_another_model_or_config_are_not_taken(server, tmp_path, 
     with pytest.raises(typer.Exit):
         command.run_batch(source, output, url=f"127.0.0.1:{server.server_port}")
     assert read_ids(output) == ["a", "b"]
+
+
+@pytest.mark.parametrize("is_resumed", [True, False])
+def test_lines_that_name_no_model_are_all_answered_by_the_same(run, server, output, is_resumed):
+    lines = [make_line(name) for name in "ab"]
+    server.models += ["first", "other"]
+    if is_resumed:
+        assert run(lines[0]) == 0
+    with pytest.raises(UserError, match=r"has replies of the model '(first|other)', but '(first|other)' now answers"):
+        run(*lines)
+    (kept,) = read_replies(output)
+    server.models.append(kept["response"]["body"]["model"])
+    assert run(*lines) == 0
+    assert read_ids(output) == ["a", "b"]
+
+
+def test_lines_may_name_different_models(run):
+    lines = [make_line("a", model="first"), make_line("b", model="other")]
+    assert run(lines[0]) == 0
+    assert run(*lines) == 0
+
+
+def test_a_dash_is_not_taken_as_the_name_of_the_output(server, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    Path("in.jsonl").write_text(make_line("a"))
+    with pytest.raises(UserError, match="/dev/stdout"):
+        command.run_batch(Path("in.jsonl"), Path("-"), url=f"127.0.0.1:{server.server_port}")
+    assert not Path("-").exists()
 
 
 def test_a_model_is_known_by_the_place_that_its_path_leads_to(tmp_path):
