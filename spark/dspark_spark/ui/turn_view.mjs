@@ -105,16 +105,16 @@ export class TurnView {
     const turn = this.#turn;
     if (turn.isRepetition) return [];
     const regenerate = () => this.#conversation.regenerate(turn);
-    const actions = [vanishingAction("regenerate", "Replace this answer by a new one", regenerate)];
+    const actions = [vanishingAction("regenerate", "Regenerate this answer", regenerate)];
     if (isComparison(turn) || !isComplete(turn)) return actions;
     const title = "Was it faster? Answer the same again, without drafts and then with them";
     return [...actions, vanishingAction("again", title, () => this.#conversation.repeat(turn))];
   }
 
   #failedActions() {
-    const dismiss = vanishingAction("dismiss", "Remove this unanswered turn", () => this.#conversation.dismissAttempt());
+    const dismiss = vanishingAction("dismiss", "Dismiss this unanswered turn", () => this.#conversation.dismissAttempt());
     if (!hasAnswerText(this.#turn)) return [dismiss];
-    const title = "Keep this incomplete answer instead of what it was to replace";
+    const title = "Keep this instead of the earlier answer, although it is incomplete";
     return [vanishingAction("keep", title, () => this.#conversation.keepAttempt()), dismiss];
   }
 }
