@@ -37,6 +37,7 @@ function piecesOf(text, origins) {
 
 // Returns the last chunk's counts and `facts` about the model, the `seconds` from the request to that chunk, and their
 // `timing`. After each chunk, `onChunk` gets the `decodeSeconds` so far, and the progress of the `prefill` if it goes on.
+// It also gets `isPending`, which holds until the prefill or the text begins.
 export async function stream(modelName, fields, pieces, signal, onChunk) {
   const body = JSON.stringify({ model: modelName, ...COMMON_FIELDS, ...fields });
   const started = performance.now();
@@ -46,6 +47,7 @@ export async function stream(modelName, fields, pieces, signal, onChunk) {
     for (const piece of piecesOf(text ?? "", origins)) addPiece(pieces, part, ...piece);
   };
   let prefill = null;
+  let isPending = true;
   const response = await call("v1/chat/completions", { method: "POST", body, signal });
   for await (const chunk of chunksOf(response)) {
     signal.throwIfAborted(); // a stopped turn must not grow by the chunks that had already arrived
@@ -62,7 +64,8 @@ export async function stream(modelName, fields, pieces, signal, onChunk) {
     }
     if (chunk.usage) Object.assign(result, { usage: chunk.usage, speculation: chunk.speculation });
     if (chunk.dspark_chat) result.facts = chunk.dspark_chat;
-    onChunk({ decodeSeconds: result.timing.decodeSeconds, prefill });
+    if (prefill || chunk.choices.some(({ delta }) => delta.content || delta.reasoning)) isPending = false;
+    onChunk({ decodeSeconds: result.timing.decodeSeconds, prefill, isPending });
   }
   signal.throwIfAborted();
   return result;

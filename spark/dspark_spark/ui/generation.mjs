@@ -67,6 +67,7 @@ export async function generate({ attempt, history, repeatedTurn, settings, signa
   };
   const chosenFields = requestFields(settings);
   const send = async (fields) => {
+    attempt.progress = { ...attempt.progress, isPending: true }; // a queued request has no chunk before a heartbeat
     const result = await stream(name, { ...chosenFields, ...fields }, turn.answers[turn.results.length], signal, onChunk);
     turn.contextTokens = result.facts?.max_model_len ?? turn.contextTokens;
     return result;

@@ -5,6 +5,7 @@ import { forModel, getJson } from "./api.mjs";
 
 export let cards = []; // from /v1/models
 export let takesImages = false; // of the model whose state was fetched last
+export let engineLoad = null; // that model's counts of `running` and `waiting` requests
 let defaultName = null;
 
 export const hasSeveralModels = () => cards.every((card) => card.status);
@@ -45,6 +46,7 @@ export async function fetchState(askedName, signal) {
     }
   }
   takesImages = Boolean(state?.takes_images);
+  engineLoad = state?.engine?.load ?? null;
   return state;
 }
 

@@ -60,6 +60,7 @@ async function refresh() {
   showDashboard(state, error ? `Unknown. ${error.message}` : explainMissingState(conversation.model));
   showPlacement(state);
   showModel(shownConversation());
+  if (shownConversation().isRunning) view.drawProgress(); // a queued request gets no chunks that would redraw it
 }
 
 async function poll() {

@@ -6,6 +6,7 @@
 import { AnswerView } from "./answer.mjs";
 import { Comparison } from "./comparison.mjs";
 import { $, action, copyWith, element } from "./dom.mjs";
+import { engineLoad } from "./models.mjs";
 import { PrefillBar } from "./prefill.mjs";
 import { counts, rateOf } from "./results.mjs";
 import { answerText, hasAnswerText, isComparison, isComplete } from "./turns.mjs";
@@ -14,6 +15,12 @@ export const thumbnail = (url) => Object.assign(element("img", "thumbnail"), { s
 
 export function fileLabel({ name, text }) {
   return element("span", "file", name, element("span", "quiet", ` · ${text.length.toLocaleString("en")} characters`));
+}
+
+function describeWait(turn, { isLoading, isPending }) {
+  if (isLoading) return `Loading ${turn.model}…`;
+  if (!isPending || !engineLoad?.waiting) return null;
+  return `Waiting in the server's queue… Requests: ${engineLoad.running} running, ${engineLoad.waiting} waiting.`;
 }
 
 function describeOutcome(turn) {
@@ -69,7 +76,7 @@ export class TurnView {
     turn.answers.forEach((pieces, index) => this.#answerViews[index].draw(pieces));
 
     const progress = (phase === "running" && attempt.progress) || {};
-    const notice = progress.isLoading ? `Loading ${turn.model}…` : (turn.notice ?? "");
+    const notice = describeWait(turn, progress) ?? turn.notice ?? "";
     if (this.#notice.textContent !== notice) this.#notice.textContent = notice;
     this.#prefillBar.update(progress.prefill);
     if (phase === "running") this.#drawComparisonProgress(progress);

@@ -1,8 +1,8 @@
-"""The bar for a long prefill on the page, in Chromium."""
+"""What the page shows before the first token, in Chromium: the wait in the queue, and the bar for a long prefill."""
 
 import pytest
 
-from tests.e2e.page.browsing import send
+from tests.e2e.page.browsing import STATE_WITH_IMAGES, send
 from tests.e2e.page.streams import Streams
 
 pytestmark = pytest.mark.slow
@@ -40,3 +40,20 @@ def test_a_short_prefill_has_no_bar(page):
     page.wait_for_selector(".answer :text-is('fine')")
     page.evaluate("new Promise((resolve) => setTimeout(resolve, 1100))")  # the page's own timer would have come first
     assert page.locator(".prefill").count() == 0
+
+
+@pytest.mark.parametrize("first_output", [report(1000), {"choices": [{"delta": {"content": "fine"}}]}])
+def test_a_queued_message_says_so_until_its_answer_begins(page, deployment, first_output):
+    engine = deployment.client.get("/ui/state").json()["engine"]
+    page.route("**/ui/state?*", lambda route: route.fulfill(json=STATE_WITH_IMAGES | {"engine": engine}))
+    stream = ask(page)
+    page.wait_for_event("requestfinished", lambda request: "ui/state" in request.url)
+    assert page.text_content(".turn .notice") == ""
+
+    engine["load"] |= {"running": 4, "waiting": 2}
+    assert page.inner_text(".turn .notice:visible") == "Waiting in the server's queue… Requests: 4 running, 2 waiting."
+    stream.send({"choices": [{"delta": {}}]})  # a heartbeat
+    engine["load"]["waiting"] = 3
+    page.wait_for_selector(".turn .notice:has-text('3 waiting')")
+    stream.send(first_output)  # the queue stays, but now holds only other requests
+    page.wait_for_selector(".turn .notice", state="hidden")
