@@ -96,9 +96,9 @@ class Agent:
             "allow_resume": self._session.allow_resume,
             "ping": time.time,
             "start": self._start,
-            "write": _write_file,
+            "write": lambda path, text: state.write_atomically(Path(path), text),
             "write_key": _write_key,
-            "make_folder": _make_folder,
+            "make_folder": lambda path: Path(path).mkdir(mode=0o700, exist_ok=True),
             "hold": ports.hold,
             "hand_over": ports.hand_over,
         }
@@ -185,19 +185,11 @@ class Agent:
         return facts
 
 
-def _write_file(path: str, text: str) -> None:
-    state.write_atomically(Path(path), text)
-
-
 def _write_key(path: str, text: str) -> None:
     with suppress(OSError, ValueError):
         if Path(path).read_text("utf-8") == text:  # so that a cluster can restart even if the disk is full
             return
     secret_files.replace(Path(path), text)
-
-
-def _make_folder(path: str) -> None:
-    Path(path).mkdir(mode=0o700, exist_ok=True)
 
 
 if __name__ == "__main__":

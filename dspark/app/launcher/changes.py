@@ -59,10 +59,6 @@ class ClusterChanges:
         """The replicas that will be started: the added replicas and the replacements."""
         return [*self.added, *(match.replica for match in self.replaced)]
 
-    @property
-    def _runners(self) -> list[ReplicaRunner]:
-        return [*self.removed, *(match.runner for match in self.matches)]
-
     def describe(self) -> list[str]:
         lines = [f"add {replica.name} (on {', '.join(replica.ranks)})" for replica in self.added]
         lines += [f"replace {match.runner.name} ({', '.join(match.differences)})" for match in self.replaced]
@@ -79,7 +75,7 @@ class ClusterChanges:
     def find_port_holders(self, replica: ReplicaSpec) -> list[ReplicaRunner]:
         """Return the other running replicas that listen on a port which the file gives to `replica`."""
         other_runners = [*self.removed, *(match.runner for match in self.matches if match.replica != replica)]
-        wanted_ports = _fixed_ports(self.cluster, replica)
+        wanted_ports = {(_machine(self.cluster, replica), port) for port in replica.ports.values() if port}
         return [runner for runner in other_runners if wanted_ports & _held_ports(self.cluster, runner)]
 
     def describe_larger_shares(self) -> list[str]:
@@ -117,12 +113,13 @@ class ClusterChanges:
     def inherit_layout(self) -> ClusterLayout:
         """Return the layout of `cluster`, with the addresses, ports and GPUs that its replicas have already."""
         layout = ClusterLayout(self.cluster)
-        for runner in self._runners:
+        runners = [*self.removed, *(match.runner for match in self.matches)]
+        for runner in runners:
             layout.sites |= {host: runner.layout.sites[host] for host in runner.replica.ranks}
         for match in self.matches:
             layout.ports[match.replica.name] = usable_ports(self.cluster, match.replica, match.runner)
         # A port on which a running process still listens cannot be reserved again, and need not be.
-        held_ports = {port for runner in self._runners for port in _held_ports(self.cluster, runner)}
+        held_ports = {port for runner in runners for port in _held_ports(self.cluster, runner)}
         for replica in self.cluster.replicas:
             for key, port in replica.ports.items():
                 if (_machine(self.cluster, replica), port) in held_ports:
@@ -186,10 +183,6 @@ def usable_ports(cluster: ClusterSpec, replica: ReplicaSpec, runner: ReplicaRunn
 def _machine(cluster: ClusterSpec, replica: ReplicaSpec) -> str:
     """Return a name for the machine that has a replica's ports. All hosts of the local backend are the same machine."""
     return "" if cluster.backend == "local" else replica.ranks[0]
-
-
-def _fixed_ports(cluster: ClusterSpec, replica: ReplicaSpec) -> set[tuple[str, int]]:
-    return {(_machine(cluster, replica), port) for port in replica.ports.values() if port}
 
 
 def _held_ports(cluster: ClusterSpec, runner: ReplicaRunner) -> set[tuple[str, int]]:

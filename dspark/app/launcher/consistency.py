@@ -72,20 +72,14 @@ class _ConsistencyCheck:
     """
 
     title: str
-    setting: Callable[[ReplicaProfile], object]
     value: Callable[[ReplicaProfile], str | None]
     remedy: str
+    subject: Callable[[ReplicaProfile], object] = lambda profile: profile.offer.target  # with `flags`, the setting
     is_secret: bool = False
     flags: tuple[str, ...] = ()
 
-
-def _make_options_check(
-    title: str, flags: tuple[str, ...], value: Callable[[ReplicaProfile], str | None], remedy: str
-) -> _ConsistencyCheck:
-    def setting(profile: ReplicaProfile) -> object:
-        return profile.offer.target, tuple(profile.options.get(flag) for flag in flags)
-
-    return _ConsistencyCheck(title, setting, value, remedy, flags=flags)
+    def setting(self, profile: ReplicaProfile) -> object:
+        return self.subject(profile), tuple(profile.options.get(flag) for flag in self.flags)
 
 
 def _describe_context(profile: ReplicaProfile) -> str | None:
@@ -101,56 +95,54 @@ def _describe_kv_cache(profile: ReplicaProfile) -> str | None:
 _CHECKS = (
     _ConsistencyCheck(
         "model names",
-        setting=lambda profile: profile.offer.names,
+        subject=lambda profile: profile.offer.names,
         value=lambda profile: escape_line(" ".join(sorted(profile.names or ()))),
         remedy="give them the same `served_model_name`, and run `dspark apply`",
     ),
     _ConsistencyCheck(
         "weights",
-        setting=lambda profile: profile.offer.target,
         value=lambda profile: profile.weights_digest and profile.weights_digest[-12:],
         remedy="give all hosts the same files, and then `dspark restart` each group",
     ),
     _ConsistencyCheck(
         "model configs",
-        setting=lambda profile: profile.offer.target,
         value=lambda profile: profile.facts.get(CONFIG_FACT),
         remedy="give all hosts the same config.json, and then `dspark restart` each group",
     ),
     _ConsistencyCheck(
         "image encoders",
-        setting=lambda profile: (profile.offer.target, profile.options.get("--mmproj")),
+        subject=lambda profile: (profile.offer.target, profile.options.get("--mmproj")),
         value=lambda profile: profile.facts.get(ENCODER_FACT),
         remedy="give all hosts the same mmproj file, and then `dspark restart` each group",
     ),
     _ConsistencyCheck(
         "API keys",
-        setting=lambda profile: profile.offer.key_file,
+        subject=lambda profile: profile.offer.key_file,
         value=lambda profile: profile.keys_fingerprint,
         remedy="give all hosts the same readable `api_key_file`, which needs no restart",
         is_secret=True,
     ),
-    _make_options_check(
+    _ConsistencyCheck(
         "contexts",
-        ("--max-context",),
+        flags=("--max-context",),
         value=_describe_context,
         remedy="run `dspark apply`, with a `max_context` that fits all hosts at the top of the file",
     ),
-    _make_options_check(
+    _ConsistencyCheck(
         "KV cache types",
-        ("--kv-cache-dtype", *_CACHE_TYPE_OPTIONS),
+        flags=("--kv-cache-dtype", *_CACHE_TYPE_OPTIONS),
         value=_describe_kv_cache,
         remedy="run `dspark apply`, with one `kv_cache_dtype` at the top of the file",
     ),
-    _make_options_check(
+    _ConsistencyCheck(
         "chat templates",
-        ("--chat-template-file", "--default-chat-template-kwargs"),
+        flags=("--chat-template-file", "--default-chat-template-kwargs"),
         value=lambda profile: profile.facts.get(TEMPLATE_FACT),
         remedy="give all hosts the same template, and then `dspark restart` each group",
     ),
-    _make_options_check(
+    _ConsistencyCheck(
         "sampling defaults",
-        _SAMPLING_OPTIONS,
+        flags=_SAMPLING_OPTIONS,
         value=lambda profile: profile.facts.get(DEFAULTS_FACT),
         remedy="give all hosts the same generation_config.json, and then `dspark restart` each group",
     ),

@@ -54,13 +54,6 @@ def checked_listen_host(value: ConfigValue) -> str:
     return host
 
 
-def _single_line(value: ConfigValue) -> str:
-    text = read_raw_text(value)
-    if _CONTROL_CHARACTER.search(text):
-        raise value.error(f"{text!r} has a line break or another control character: give plain text on one line")
-    return text
-
-
 def _find_example_field(section: ConfigValue) -> str:
     top_key, *inner_keys = section.field.split(".")
     is_nested_deeper = len(inner_keys) > (1 if top_key in ("groups", "workers", "hosts") else 0)
@@ -98,7 +91,11 @@ class FileSection:
     def text(self, key: str) -> str | None:
         """Take a key whose value is one line of text."""
         value = self.take(key)
-        return None if value is None else _single_line(value)
+        if value is None:
+            return None
+        if _CONTROL_CHARACTER.search(text := read_raw_text(value)):
+            raise value.error(f"{text!r} has a line break or another control character: give plain text on one line")
+        return text
 
     def texts(self, key: str) -> tuple[str, ...] | None:
         """Take a key whose value is a list of texts."""

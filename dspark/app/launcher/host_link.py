@@ -98,17 +98,14 @@ class HostLink:
                     silence_s=self._max_silence_s,
                 )
                 if self._backend.can_resume:
-                    await self._allow_resume()
+                    path = f"{self.hello['state']}/{self.host.name}.socket"
+                    self._resume_arguments = {"path": path, "token": await self.call("allow_resume", path=path)}
                 for hold_arguments in list(self._held_ports.values()):
                     await self.call("hold", **hold_arguments)
                 await self.call("hand_over")
             except BaseException:
                 await self.close()
                 raise
-
-    async def _allow_resume(self) -> None:
-        path = f"{self.hello['state']}/{self.host.name}.socket"
-        self._resume_arguments = {"path": path, "token": await self.call("allow_resume", path=path)}
 
     async def close(self) -> None:
         if self._reader is not None:

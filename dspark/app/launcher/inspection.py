@@ -74,11 +74,10 @@ _UCX_LOOPBACK = "ucx://127.0.0.1:0"
 
 
 def answer(questions: Facts) -> Facts:
-    """Answer a question from `_SEPARATE_QUESTIONS`, or else inspect the whole host."""
-    for name, inspector in _SEPARATE_QUESTIONS.items():
-        if name in questions:
-            return inspector(**questions[name])
-    return inspect(**questions)
+    """Answer the question about UCX or about RAM, which are asked alone, or else inspect the whole host."""
+    if "ucx" in questions:
+        return _check_ucx()
+    return _measure_ram(**questions["ram"]) if "ram" in questions else inspect(**questions)
 
 
 def inspect(services: dict[str, Facts], salt: str, gpus: bool, router: Facts | None = None) -> Facts:
@@ -138,10 +137,6 @@ def _count_private_bytes(pid: int) -> int:
         usages = [member.memory_info() for member in (process, *process.children(recursive=True))]
         return int(sum(usage.rss - getattr(usage, "shared", 0) for usage in usages))
     return 0
-
-
-_SEPARATE_QUESTIONS: dict[str, Callable[..., Facts]] = {"ucx": _check_ucx, "ram": _measure_ram}
-"""The questions that are asked alone, in place of an inspection of the whole host."""
 
 
 def _inspect_service(questions: Facts, salt: str) -> Facts:

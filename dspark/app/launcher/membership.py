@@ -59,7 +59,9 @@ async def leave_service(
     runner.withdrawn_s = runner.withdrawn_s or time.monotonic()
     drain_began_s = runner.withdrawn_s
     if runner.backend_id is not None:
-        timeout_s = IN_FLIGHT_S if _drains_by_itself(runner) else stop_s - (time.monotonic() - drain_began_s)
+        # dspark drains for `stop_s` after SIGTERM. vLLM cuts its streams sooner.
+        drains_by_itself = runner.replica.service.kind == SPARK
+        timeout_s = IN_FLIGHT_S if drains_by_itself else stop_s - (time.monotonic() - drain_began_s)
         await asyncio.gather(*(router.wait_until_idle(runner, timeout_s) for router in find_routers(shared)))
     await runner.stop(drained_s=time.monotonic() - drain_began_s)
     if runner.replica.service.is_group and time.monotonic() - drain_began_s > stop_s:
@@ -108,11 +110,6 @@ def _can_move_streams(shared: ClusterContext, group: ReplicaRunner) -> bool:
         return False
     peers = [runner for runner in shared.runners if runner.is_routed and runner.state == "running"]
     return any(consistency.can_continue_streams(group.admitted_profile, peer.profile) for peer in peers)
-
-
-def _drains_by_itself(group: ReplicaRunner) -> bool:
-    """Return whether a group drains for `stop_s` after SIGTERM. vLLM cuts its streams sooner."""
-    return group.replica.service.kind == SPARK
 
 
 async def _update_workers_files(

@@ -213,8 +213,8 @@ class Preflight:
                     self._add_row(name, "options", f"{service}: {refusal}", FAIL)
             if VLLM not in facts["versions"] and any(service.kind == VLLM for service in services.values()):
                 self._add_row(name, "versions", f"{host.python} has no vLLM: install it beside dspark", FAIL)
-            if cluster.router and (name,) in cluster.router.placements:
-                self._check_router(name, facts)
+            if cluster.router and (name,) in cluster.router.placements and "error" in facts["router"]:
+                self._add_row(name, "router", facts["router"]["error"], FAIL)
             await self._fingerprint_keys(name)
             for finding in await self.questions.check_ucx(name):
                 self._add_row(name, *finding)
@@ -278,11 +278,6 @@ class Preflight:
             return {}
         paths = {flag: path for flag in KEY_FILES if (path := router.option(flag))}
         return {"router": {flag: self._links[host].expanded(path) for flag, path in paths.items()}}
-
-    def _check_router(self, host: str, facts: dict[str, Any]) -> None:
-        router_facts = facts["router"]
-        if "error" in router_facts:
-            self._add_row(host, "router", router_facts["error"], FAIL)
 
     def _build_questions(self, service: ServiceSpec, host: str) -> dict[str, Any]:
         """Return the questions about a service that `inspection` answers on a host."""

@@ -44,7 +44,8 @@ async def keep_published(shared: ClusterContext) -> None:
             text = _write_locally(shared)
             for router in list(shared.runners):
                 version = (router, router.restarts, text)  # a host that has rebooted may have lost the file
-                is_outdated = _serves_targets(router) and sent_versions.get(router.name) != version
+                serves_targets = router.is_serving and "metrics_port" in router.replica.service.ports
+                is_outdated = serves_targets and sent_versions.get(router.name) != version
                 if is_outdated and await _send(shared, router, text):
                     sent_versions[router.name] = version
             await asyncio.sleep(UPDATE_INTERVAL_S)
@@ -62,10 +63,6 @@ def _list_endpoints(runner: ReplicaRunner) -> Iterator[tuple[str, dict[str, str]
     elif metrics_port := service.ports.get("metrics_port"):
         host, _, _ = address.rpartition(":")
         yield f"{host}:{metrics_port}", {"role": "router"}
-
-
-def _serves_targets(runner: ReplicaRunner) -> bool:
-    return runner.is_serving and "metrics_port" in runner.replica.service.ports
 
 
 def _write_locally(shared: ClusterContext) -> str:

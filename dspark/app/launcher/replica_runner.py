@@ -203,7 +203,7 @@ class ReplicaRunner:
     def keep_trying(self) -> None:
         """Restart the replica as after any other failure, because its failed `start` had settings that once worked."""
         self.state = "restarting"
-        self._restart_task = asyncio.create_task(self._keep_running(has_failed=True))
+        self._restart_task = asyncio.create_task(self._keep_running(is_down=True))
 
     async def stop(self, drained_s: float = 0) -> None:
         """Stop its processes, and return when they are gone. Raises UserError if a process may still be alive.
@@ -211,9 +211,7 @@ class ReplicaRunner:
         `drained_s` is the part of `stop_s` that its requests have already had. Cancelling the call does not disturb the
         drain, and another call waits for the same drain: a second signal would cut the requests.
         """
-        if self._restart_task is not None:
-            self._restart_task.cancel()
-            await asyncio.wait([self._restart_task])
+        await self._stop_watching()
         if self.state == "failed":
             return
         if self._stopping is None:
@@ -225,6 +223,11 @@ class ReplicaRunner:
         if error:
             raise error
         self.state = "stopped"
+
+    async def _stop_watching(self) -> None:
+        if self._restart_task is not None:
+            self._restart_task.cancel()
+            await asyncio.wait([self._restart_task])
 
     async def write_workers(self) -> None:
         """Write this group's workers file.
@@ -352,10 +355,9 @@ class ReplicaRunner:
         max_restarts = limit.attempts if limit.is_limited else math.inf
         return RestartPolicy(delays_s=RESTART_DELAYS_S, window_s=limit.within_s, max_restarts=max_restarts)
 
-    async def _keep_running(self, *, has_failed: bool = False) -> None:
+    async def _keep_running(self, *, is_down: bool = False) -> None:
         say = self._shared.say
         failures = FailureHistory()
-        is_down = has_failed
         weights_digest = None
         while True:
             try:

@@ -352,7 +352,7 @@ class SupervisedRollout:
         try:
             await self._remove(predecessor)
         finally:  # even if their host is lost, since it then starts anew
-            successors.inherit_ports(successor, self._layout)
+            successor.layout = replace(successor.layout, ports=self._layout.ports, inherited_port=None)
         self._shared.say(f"{name} has taken over at {successor.address}")
         successor.backend_id = predecessor.backend_id
         await asyncio.gather(*(router.backends.try_to_update() for router in find_routers(self._shared)))

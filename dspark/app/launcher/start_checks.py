@@ -61,7 +61,8 @@ def _engine_options(service: ServiceSpec) -> ModelEngineOptions:
             if field.default is False:
                 option_values[field.name] = True
             else:
-                option_values[field.name] = int(text or 0) if _is_integer(field.name) else text
+                annotation = get_type_hints(ModelOptions)[field.name]
+                option_values[field.name] = int(text or 0) if int in (annotation, *get_args(annotation)) else text
     if service.is_spread:
         if option_values.setdefault("engine", AUTO) not in (AUTO, LLAMA):
             raise UserError(
@@ -80,11 +81,6 @@ def _engine_options(service: ServiceSpec) -> ModelEngineOptions:
     if option_values.keys() - {"device"} or stages > 1:
         register.candidates(options, here=False)  # raises if no engine takes them. It is slow, as it loads numpy.
     return options
-
-
-def _is_integer(field_name: str) -> bool:
-    annotation = get_type_hints(ModelOptions)[field_name]
-    return int in (annotation, *get_args(annotation))
 
 
 def check_key_files(names: Mapping[str, str], directory: Path = Path()) -> None:

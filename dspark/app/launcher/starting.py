@@ -83,7 +83,7 @@ def launch(cluster: ClusterSpec, read_file: Callable[[Path], ClusterSpec], detac
                 return _supervise_here(ClusterSupervisor(backend, folder, read_file), folder)
             if os.fork() == 0:
                 _detach_from_terminal(folder)
-                return _run(ClusterSupervisor(backend, folder, read_file))
+                return asyncio.run(ClusterSupervisor(backend, folder, read_file).run(), loop_factory=_AwakeLoop)
     if (record := folder.record())["state"] == "queued":
         tools.run("scontrol", "release", record["job"])
         print(f"submitted as job {record['job']}; Slurm's own output goes to slurm.out there", flush=True)
@@ -101,11 +101,6 @@ class _AwakeLoop(asyncio.SelectorEventLoop):
         return self._awake_clock.now_s()
 
 
-def _run(supervisor: ClusterSupervisor) -> int:
-    with asyncio.Runner(loop_factory=_AwakeLoop) as runner:
-        return runner.run(supervisor.run())
-
-
 def _supervise_here(supervisor: ClusterSupervisor, folder: state.ClusterFolder) -> int:
     # After Ctrl-Z, `dspark stop` continues this process in the background, where `stty tostop` would stop it again.
     signal.signal(signal.SIGTTOU, signal.SIG_IGN)
@@ -118,7 +113,7 @@ def _supervise_here(supervisor: ClusterSupervisor, folder: state.ClusterFolder) 
     thread = threading.Thread(target=show, daemon=True)
     thread.start()
     try:
-        return _run(supervisor)
+        return asyncio.run(supervisor.run(), loop_factory=_AwakeLoop)
     finally:
         has_ended.set()
         thread.join()

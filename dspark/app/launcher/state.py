@@ -146,13 +146,11 @@ class ClusterFolder:
 
     def append(self, role: str, line: str) -> None:
         """Append a line to a role's log, and rotate the log once it exceeds `MAX_LOG_BYTES`."""
-        try:
-            with self.log(role).open("a", encoding="utf-8", errors="replace") as file:
-                file.write(line + "\n")
-                if file.tell() > MAX_LOG_BYTES:
-                    self.rotate(role)
-        except OSError:
-            pass  # a full disk must not end the cluster
+        # A full disk must not end the cluster.
+        with suppress(OSError), self.log(role).open("a", encoding="utf-8", errors="replace") as file:
+            file.write(line + "\n")
+            if file.tell() > MAX_LOG_BYTES:
+                self.rotate(role)
 
     def ask(self, verb: str, argument: str = "") -> Path:
         """Leave a request, and return the file in which its answer will appear: empty on success, or else the error."""

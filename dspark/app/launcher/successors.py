@@ -98,11 +98,6 @@ async def reserve_spare_ports(
     )
 
 
-def inherit_ports(successor: ReplicaRunner, layout: ClusterLayout) -> None:
-    """Give a successor the ports that its replica has in `layout`, after its predecessor has ended."""
-    successor.layout = replace(successor.layout, ports=layout.ports, inherited_port=None)
-
-
 def _list_processes(runners: Sequence[ReplicaRunner], host: str) -> dict[str, list[int]]:
     pids = {}
     for runner in runners:

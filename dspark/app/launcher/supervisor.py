@@ -100,10 +100,9 @@ class ClusterSupervisor:
 
     async def run(self) -> int:
         """Run the cluster, and return the exit code. The first signal starts the drain, and a second ends it."""
-        poll_task = asyncio.create_task(self._poll_requests())
-        compare_task = asyncio.create_task(self._keep_checking_consistency())
-        publish_task = asyncio.create_task(prometheus_targets.keep_published(self._shared))
-        send_keys_task = asyncio.create_task(self._keep_sending_keys())
+        publishing = prometheus_targets.keep_published(self._shared)
+        loops = (self._poll_requests(), self._keep_checking_consistency(), publishing, self._keep_sending_keys())
+        background_tasks = [asyncio.create_task(loop) for loop in loops]
         try:
             for phase in (self._start_and_serve, self._stop):
                 self._phase = asyncio.create_task(phase())
@@ -119,10 +118,8 @@ class ClusterSupervisor:
                 self._state = "stopping"
         finally:
             await asyncio.gather(*(link.close() for link in self._links.values()))
-            poll_task.cancel()
-            compare_task.cancel()
-            publish_task.cancel()
-            send_keys_task.cancel()
+            for task in background_tasks:
+                task.cancel()
         self._rollout = None
         self._silent_hosts = {}
         self._differences = []

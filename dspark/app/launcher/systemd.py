@@ -164,11 +164,8 @@ def _build_unit_lines(layout: ClusterLayout, replica: ReplicaSpec, rank: int, si
         words.insert(words.index("-m") + 1, gpus.__name__)
     if _UNUSABLE_IN_PROGRAM.search(words[0]):
         words = ["/bin/sh", "-c", 'exec "$@"', "sh", *words]
-    return [*lines, f"ExecStart={_format_command(words)}"]
-
-
-def _format_command(words: list[str]) -> str:
-    return " ".join(_quoted(word.replace("$", "$$")) for word in words)
+    command_line = " ".join(_quoted(word.replace("$", "$$")) for word in words)
+    return [*lines, f"ExecStart={command_line}"]
 
 
 def _advise(layout: ClusterLayout, replica: ReplicaSpec) -> ReplicaKvAdvice:

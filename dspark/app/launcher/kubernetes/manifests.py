@@ -211,7 +211,8 @@ class _ObjectBuilder:
         mounts = []
         for folder, (volume_name, secret_name) in secrets.items():
             if names := [posixpath.basename(path) for path in paths if posixpath.dirname(path) == folder]:
-                pod["volumes"].append(_secret_volume(volume_name, secret_name, names))
+                items = [{"key": name, "path": name} for name in names]
+                pod["volumes"].append({"name": volume_name, "secret": {"secretName": secret_name, "items": items}})
                 mounts.append({"name": volume_name, "mountPath": folder})
         pod["containers"][0]["volumeMounts"] += mounts
         return mounts
@@ -273,11 +274,13 @@ class _RouterObjectBuilder(_ObjectBuilder):
         arguments += router_options(self._cluster, self._service, _path_in_secret)
         port_names = {"port": "http", "metrics_port": "metrics"}
         deadlines = self._cluster.deadlines
+        # Request only the resources that the file does not limit. Kubernetes requests a limit by itself.
+        limits = _standard_resources(self._cluster.pods[ROUTER]).get("limits", {})
         return {
             "name": "dspark",
             "image": self._settings.image,
             "command": [_escaped(word) for word in ("python3", "-P", "-m", *arguments)],
-            "resources": {"requests": self._default_requests()},
+            "resources": {"requests": {name: amount for name, amount in ROUTER_REQUESTS.items() if name not in limits}},
             "env": self._router_variables(),
             "ports": [{"name": port_names[key], "containerPort": port} for key, port in self._ports.items()],
             "volumeMounts": [{"name": "router", "mountPath": ROUTER_FOLDER}],
@@ -288,11 +291,6 @@ class _RouterObjectBuilder(_ObjectBuilder):
             "startupProbe": {"httpGet": {"path": "/health", "port": "http"}} | _probe_timing(deadlines.load_s),
             "livenessProbe": {"tcpSocket": {"port": "http"}} | _probe_timing(deadlines.health_s),
         }
-
-    def _default_requests(self) -> dict[str, str]:
-        """Return the requests for resources that the file does not limit. Kubernetes requests a limit by itself."""
-        limits = _standard_resources(self._cluster.pods[ROUTER]).get("limits", {})
-        return {name: amount for name, amount in ROUTER_REQUESTS.items() if name not in limits}
 
 
 class _RoleObjectBuilder(_ObjectBuilder):
@@ -539,11 +537,6 @@ def _path_in_secret(path: str) -> str:
     """Return where a pod has a key file that the cluster file names."""
     folder = GENERATED_SECRET_FOLDER if generated_keys.is_generated(path) else SECRET_FOLDER
     return f"{folder}/{posixpath.basename(path)}"
-
-
-def _secret_volume(volume_name: str, secret_name: str, file_names: list[str]) -> KubernetesObject:
-    items = [{"key": name, "path": name} for name in file_names]
-    return {"name": volume_name, "secret": {"secretName": secret_name, "items": items}}
 
 
 def _escaped(text: str) -> str:

@@ -282,7 +282,10 @@ def _plan_object_change(
         descriptions.append(f"scale {name} from {old.replica_count} to {new.replica_count}")
     replaces_pods = old.spec[old.template_key] != new.spec[new.template_key]
     if replaces_pods:
-        descriptions.append(f"replace the pods of {name} ({_describe_pod_differences(old, new)})")
+        old_settings = _settings(old)
+        new_settings = _settings(new)
+        changed_keys = [key for key in old_settings | new_settings if old_settings.get(key) != new_settings.get(key)]
+        descriptions.append(f"replace the pods of {name} ({', '.join(changed_keys) or 'pod'})")
     elif any(replica.outdated_pods for replica in old.replicas(pods)):
         descriptions.append(f"finish the rollout of {name}")
     adds_replicas = new.replica_count > old.replica_count
@@ -299,13 +302,6 @@ def _order_steps(steps: list[ObjectChange], pods: list[KubernetesObject]) -> lis
         return [*supporting_steps, *added]
     unready = [step for step in workload_steps if step.before and not Workload(step.before).is_ready(pods)]
     return [*supporting_steps, *added, *unready, *(step for step in changed if step not in unready)]
-
-
-def _describe_pod_differences(old: Workload, new: Workload) -> str:
-    old_settings = _settings(old)
-    new_settings = _settings(new)
-    changed_keys = [key for key in old_settings | new_settings if old_settings.get(key) != new_settings.get(key)]
-    return ", ".join(changed_keys) or "pod"
 
 
 def _settings(workload: Workload) -> KubernetesObject:

@@ -53,7 +53,7 @@ class KubernetesRollout:
 
     def restart(self, name: str) -> None:
         """Replace every replica of a workload. Raises UserError."""
-        old_workload = self._fetch(name)
+        old_workload = Workload(self._objects.fetch(name))
         try:
             self._set_template(old_workload.with_stamp(_new_stamp()))
             self._converge(name)
@@ -86,7 +86,7 @@ class KubernetesRollout:
             self._objects.apply([wanted_workload.body])
             self._converge(step.name)
             return
-        current_count = self._fetch(step.name).replica_count
+        current_count = Workload(self._objects.fetch(step.name)).replica_count
         # A Deployment chooses its surplus pods itself, and keeps enough of them ready.
         has_fewer_replicas = wanted_workload.replica_count < current_count
         shrinks = has_fewer_replicas and not step.is_autoscaled and wanted_workload.kind != "Deployment"
@@ -139,9 +139,6 @@ class KubernetesRollout:
             fields = {f"/{key}": step.before[key] for key in ("spec", "data") if key in step.before}
             self._objects.patch(step.name, fields | _restorable_annotations(step.before))
 
-    def _fetch(self, name: str) -> Workload:
-        return Workload(self._objects.fetch(name))
-
     def _converge(self, name: str, kept_count: int | None = None) -> None:
         """Replace a workload's outdated replicas, and wait until all are ready. Raises NotReadyError.
 
@@ -149,7 +146,7 @@ class KubernetesRollout:
         """
         progress = RolloutProgress()
         while True:
-            workload = self._fetch(name)  # each time, because an autoscaler may change its count
+            workload = Workload(self._objects.fetch(name))  # each time, because an autoscaler may change its count
             pods = self._objects.pods()
             all_replicas = workload.replicas(pods)
             count = workload.replica_count if kept_count is None else kept_count
