@@ -8,7 +8,7 @@ machine may connect.
 """
 
 from collections.abc import Iterator
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, closing, contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -160,8 +160,5 @@ def listen_with_secret(joining: JoiningOptions, secret_file: Path | None) -> Ite
     if secret_file is None:
         raise UserError("--lenders: give the --secret-file that they have too, or invite them with `dspark serve`")
     store = SecretStore(secret_file, VERIFIER, "guest", [lender_name(number) for number in range(joining.lenders)])
-    host = PairingHost(store, parse_address(joining.join_listen), {})
-    try:
+    with closing(PairingHost(store, parse_address(joining.join_listen), {})) as host:
         yield PairedMachines(host, joining, TaskPublisher())
-    finally:
-        host.close()

@@ -208,7 +208,7 @@ class LayoutPolicy:
         self._backoffs.note_links({key: offer.link for key, offer in offers.items()})
         has_request_finished = self._pause_gate.note_requests(now_s, frozenset(running))
         if self._split and (now_s >= self._split.stable_at_s or (has_request_finished and not self._needs_speedup)):
-            for key in set(_list_guest_keys(self.layout)) - self._departures.keys():  # the split is stable
+            for key in set(list_guest_keys(self.layout)) - self._departures.keys():  # the split is stable
                 self._backoffs.reset(key)
         if self._dismissals:
             return self._dismissals.popleft()
@@ -238,7 +238,7 @@ class LayoutPolicy:
 
     def on_failed(self, now_s: float, key: bytes, reason: str, *, has_paused_server: bool = True) -> None:
         """Record that a guest's negotiation has failed or ended. If the guest is in the group, the group is lost."""
-        if key in _list_guest_keys(self.layout):
+        if key in list_guest_keys(self.layout):
             self.on_lost(now_s, key, reason)
             return
         if key in self.machines:
@@ -250,7 +250,7 @@ class LayoutPolicy:
         if key not in self.machines or key in self._departures:
             return
         dismissal = _make_departure_dismissal(key)
-        if self._split is not None and key in _list_guest_keys(self.layout):
+        if self._split is not None and key in list_guest_keys(self.layout):
             self._departures[key] = dismissal
             self._split.end_by_s = min(self._split.end_by_s, now_s + _FETCH_TIME_FRACTION * within_s)
         else:
@@ -263,7 +263,7 @@ class LayoutPolicy:
         layout = self._change.layout if self._change else None
         assert layout is not None
         machine = self.machines[key]
-        if key in _list_guest_keys(self.layout):
+        if key in list_guest_keys(self.layout):
             self.on_host_failed(now_s, f"{machine.name} cannot fetch another part of the model: {reason}")
             return
         # A smaller part may still fit: a pipeline stage stores only its layers, while a rank stores the whole model.
@@ -280,7 +280,7 @@ class LayoutPolicy:
 
     def on_host_failed(self, now_s: float, reason: str) -> None:
         """Record that the host cannot prepare the next layout, through no fault of the guests. The target stays."""
-        computing_keys = _list_guest_keys(self.layout)
+        computing_keys = list_guest_keys(self.layout)
         for key in [key for key in self.machines if key not in computing_keys]:
             self._faults[key] = reason
             self._dismiss(_back_off_and_decline(self._backoffs, now_s, key, reason))
@@ -291,7 +291,7 @@ class LayoutPolicy:
 
     def on_loaded(self, now_s: float, layout: Layout | None) -> None:
         """Record that a `LoadStep` has succeeded."""
-        previous_guest_keys = _list_guest_keys(self.layout)
+        previous_guest_keys = list_guest_keys(self.layout)
         has_departures = bool(self._departures)
         self._drop_split(now_s)
         if layout is None:
@@ -303,7 +303,7 @@ class LayoutPolicy:
             previous_guest_keys,
             stable_at_s=now_s + RECHECK_INTERVAL_S,
             next_timing_at_s=now_s if self._fits_alone else math.inf,  # only an unsplit target gives a baseline
-            is_balance_due=self._fits_alone and not self._rebalanced_keys.issuperset(_list_guest_keys(layout)),
+            is_balance_due=self._fits_alone and not self._rebalanced_keys.issuperset(list_guest_keys(layout)),
             is_accepted=not self._fits_alone,
         )
         for machine in layout.guests:
@@ -312,7 +312,7 @@ class LayoutPolicy:
             self._failed_loads.pop((machine.key, type(layout)), None)
         if has_departures:
             self._backoffs.wake_standby()
-        self._put_others_on_standby(now_s, layout, _list_guest_keys(layout))
+        self._put_others_on_standby(now_s, layout, list_guest_keys(layout))
 
     def on_load_failed(
         self, now_s: float, layout: Layout, key: bytes | None, reason: str, *, is_leaving: bool = False
@@ -324,7 +324,7 @@ class LayoutPolicy:
         if key is not None and is_leaving:
             self._departures[key] = _make_departure_dismissal(key)
         else:
-            for blamed_key in _list_guest_keys(layout) if key is None else [key]:
+            for blamed_key in list_guest_keys(layout) if key is None else [key]:
                 self._failed_loads[blamed_key, type(layout)] += 1
         self._drop_lost_group(now_s, layout, key, reason)
 
@@ -344,7 +344,7 @@ class LayoutPolicy:
         assert split is not None
         split.is_balance_due = False
         if speeds is not None and (rebalanced_layout := _rebalance(self._make_planner(), split.layout, speeds)):
-            self._rebalanced_keys.update(_list_guest_keys(rebalanced_layout))
+            self._rebalanced_keys.update(list_guest_keys(rebalanced_layout))
             self.machines |= {machine.key: machine for machine in rebalanced_layout.guests}
             self._change = _LayoutChange(rebalanced_layout)
             return True
@@ -406,7 +406,7 @@ class LayoutPolicy:
             return FetchStep(change.layout)
         if self._is_down or math.isfinite(end_by_s):
             return LoadStep(change.layout)
-        keys = _list_guest_keys(change.layout)
+        keys = list_guest_keys(change.layout)
         if self._pause_gate.would_interrupt_again(now_s, keys):
             return WaitStep()
         # A loss or a load has just interrupted the requests, so a reload with the same guests need not wait.
@@ -442,7 +442,7 @@ class LayoutPolicy:
         if best_layout is not current_layout:
             self._change = _LayoutChange(best_layout)
         if best_layout is not None:
-            kept_keys = [*_list_guest_keys(best_layout), *_list_guest_keys(current_layout)]
+            kept_keys = [*list_guest_keys(best_layout), *list_guest_keys(current_layout)]
             self._put_others_on_standby(now_s, best_layout, kept_keys)
         elif current_layout is None:
             self._decline_all(now_s, planner)
@@ -484,7 +484,7 @@ class LayoutPolicy:
 
     def _drop_lost_group(self, now_s: float, layout: Layout, key: bytes | None, reason: str) -> None:
         """Drop a group that has failed, and dismiss the guest `key` that is at fault, or all guests for None."""
-        for lost_key in _list_guest_keys(layout) if key is None else [key]:
+        for lost_key in list_guest_keys(layout) if key is None else [key]:
             if lost_key not in self._departures:
                 self._pause_gate.newly_lost_keys.append(lost_key)
                 self._dismiss_failed(now_s, lost_key, reason)
@@ -526,7 +526,7 @@ class LayoutPolicy:
         self._dismissals.append(dismissal)
 
 
-def _list_guest_keys(layout: Layout | None) -> list[bytes]:
+def list_guest_keys(layout: Layout | None) -> list[bytes]:
     return [machine.key for machine in layout.guests] if layout else []
 
 

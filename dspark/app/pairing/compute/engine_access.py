@@ -4,8 +4,8 @@ Only the engine thread may call the target, so each measurement is queued there 
 The *host* is the server, the *guests* are the paired machines, and a *layout* is a split into ranks or pipeline stages.
 """
 
-from collections.abc import Callable, Sequence
-from concurrent.futures import Future, wait
+from collections.abc import Callable
+from concurrent.futures import wait
 from contextlib import suppress
 
 from dspark.app.pairing.compute import probes
@@ -63,27 +63,15 @@ class EngineAccess:
             finally:
                 self.log.record_pause()
 
-        return self._wait_for_result(self._runner.call_with_target(run, probes.EXPECTED_DURATION_S))
+        future = self._runner.call_with_target(run, probes.EXPECTED_DURATION_S)
+        while not wait([future], _POLL_INTERVAL_S).done:
+            if self._is_closed:
+                raise UserError(STOPPED)
+        return future.result()
 
     def time_passes(self, decode_tokens: int, threads: int) -> probes.ProbedPassTimes:
         """Run `probes.time_passes` on the current target."""
         return self.call(lambda target: probes.time_passes(target, decode_tokens, threads))
-
-    def time_decode_passes(self, token_counts: Sequence[int]) -> list[tuple[int, float]]:
-        """Run `probes.time_decode_passes` on the current target."""
-        return self.call(lambda target: probes.time_decode_passes(target, token_counts))
-
-    def measure_imbalance(self, decode_tokens: int) -> float | None:
-        """Return the guest rank's compute time divided by the host's, or None if that cannot be measured."""
-        return self.call(
-            lambda target: probes.measure_imbalance(target, decode_tokens) if isinstance(target, GroupTarget) else None
-        )
-
-    def measure_stage_speeds(self) -> list[float] | None:
-        """Return each guest stage's prefill speed relative to the host, or None if that cannot be measured."""
-        return self.call(
-            lambda target: probes.measure_stage_speeds(target) if isinstance(target, PipelineTarget) else None
-        )
 
     def begin_log(self, layout: Layout | None) -> None:
         """Begin to log the passes of a target that is about to be loaded in this layout, or unsplit."""
@@ -108,9 +96,3 @@ class EngineAccess:
         """Make the engine notice that its rank group has ended, so that a later probe does not get that error."""
         with suppress(GroupBrokenError):
             self.call(lambda target: target.check() if isinstance(target, DistributedTarget) else None)
-
-    def _wait_for_result[Result](self, future: Future[Result]) -> Result:
-        while not wait([future], _POLL_INTERVAL_S).done:
-            if self._is_closed:
-                raise UserError(STOPPED)
-        return future.result()

@@ -55,6 +55,11 @@ class GuestNegotiation:
         """The bytes of the latest task that the guest has downloaded."""
         self.leaves_at_s: float | None = None
         """The monotonic deadline by which the guest leaves, once it has announced its departure."""
+        self.allows_hand_over = False
+        """Whether a departing guest keeps computing until `close`, or until `leaves_at_s`.
+
+        Otherwise nobody would copy the guest's KV cache, so its announcement ends the negotiation at once.
+        """
         self._guests = guests
         self._stops_drafting = stops_drafting
         self._task_number: int | None = None
@@ -66,8 +71,6 @@ class GuestNegotiation:
         """Whether the guest computed in the current group when it was last assigned a task."""
         self._stop_reason: str | None = None
         self._on_stop: Callable[[str], None] = lambda reason: None
-        self._on_leave: Callable[[], None] | None = None
-        self._leave_lock = threading.Lock()
         self._stack = ExitStack()
         self._channel = self._stack.enter_context(closing(control.ControlChannel(guests.host.open(guest.key, COMPUTE))))
         self._set_awaiting_reply(True)
@@ -93,18 +96,6 @@ class GuestNegotiation:
         self._on_stop = listener
         if self._stop_reason is not None:
             listener(self._stop_reason)
-
-    def call_on_leave(self, listener: Callable[[], None] | None) -> None:
-        """Call `listener` when the guest announces its departure. It replaces any earlier listener.
-
-        The guest then keeps computing until `close`, or until `leaves_at_s`. Without a listener, nobody would copy
-        the guest's KV cache, so the announcement ends the negotiation at once.
-        """
-        with self._leave_lock:
-            self._on_leave = listener
-            is_leaving = self.leaves_at_s is not None
-        if is_leaving:
-            self._report_departure(listener)
 
     def connect(self) -> None:
         """Receive the guest's `offer`, and accept a TLS connection on the group's port for the link probe."""
@@ -193,25 +184,14 @@ class GuestNegotiation:
                 elif isinstance(message, control.Refused):
                     self._set_awaiting_reply(not self._is_in_group and message.task_number != self._task_number)
                     self._refusal = message
-                elif isinstance(message, control.Leaving):
-                    self._note_departure(message)
+                elif isinstance(message, control.Leaving) and self.leaves_at_s is None:
+                    ends_now = not self.allows_hand_over
+                    self.leaves_at_s = time.monotonic() + message.within_s
+                    if ends_now:
+                        self.stop(control.GUEST_LEAVES)
                 elif isinstance(message, control.Progress) and message.done_bytes != self.fetched_bytes:
                     self.fetched_bytes = message.done_bytes
                     self._last_progress_at_s = time.monotonic()
         except control.StoppedError as error:
             self._stop_reason = str(error)
             self._on_stop(self._stop_reason)
-
-    def _note_departure(self, message: control.Leaving) -> None:
-        with self._leave_lock:
-            if self.leaves_at_s is not None:
-                return
-            self.leaves_at_s = time.monotonic() + message.within_s
-            listener = self._on_leave
-        self._report_departure(listener)
-
-    def _report_departure(self, listener: Callable[[], None] | None) -> None:
-        if listener is None:
-            self.stop(control.GUEST_LEAVES)
-        else:
-            listener()

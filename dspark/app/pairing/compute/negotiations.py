@@ -17,7 +17,7 @@ from typing import Any
 import msgspec
 
 from dspark.app.pairing.compute import control, offers, shares
-from dspark.app.pairing.compute.decisions import ComputeOffer, LayoutPolicy
+from dspark.app.pairing.compute.decisions import ComputeOffer, LayoutPolicy, list_guest_keys
 from dspark.app.pairing.compute.layer_files import LayerFiles
 from dspark.app.pairing.compute.layouts import Layout, MeasuredGuest, RankLayout
 from dspark.app.pairing.compute.negotiation import GuestNegotiation, PairedGuests, TaskRefusedError
@@ -68,7 +68,6 @@ class GuestNegotiations:
         self._tasks: dict[MeasuredGuest, Task] = {}
         """The download task of each guest of `_layout_being_fetched`."""
         self._serving_weights = ExitStack()
-        self._is_serving_weights = False
 
     def stop(self, reason: str = STOPPED) -> None:
         """End all negotiations, and wake any thread that waits for a guest. Any thread may call this."""
@@ -202,28 +201,22 @@ class GuestNegotiations:
         if not any(notes):
             self._layout_being_fetched = None
             self._serving_weights.close()
-            self._is_serving_weights = False
             self._policy.on_fetched()
             for machine in layout.guests:
-                if machine.key not in self._list_computing_keys():
+                if machine.key not in list_guest_keys(self._policy.layout):
                     self.report(machine, state="loading", note=f"{machine.name} waits for running requests to end")
         return next(filter(None, notes), None)
-
-    def _list_computing_keys(self) -> list[bytes]:
-        current_layout = self._policy.layout
-        return [machine.key for machine in current_layout.guests] if current_layout else []
 
     def _assign_downloads(self, layout: Layout) -> None:
         files = self._layer_files
         all_layers = [None] if isinstance(layout, RankLayout) else layout.layers[:-1]
         self._tasks = {guest: files.build_task(layers) for guest, layers in zip(layout.guests, all_layers, strict=True)}
-        if not self._is_serving_weights:  # it may still be serving the downloads of an abandoned layout
-            self._serving_weights.enter_context(self._guests.publisher.serve_weights(files.sources))
-            self._is_serving_weights = True
+        # It may still serve an abandoned layout's downloads. That is harmless, since all layouts have these files.
+        self._serving_weights.enter_context(self._guests.publisher.serve_weights(files.sources))
         for machine, task in self._tasks.items():
             logger.info("%s is getting its part of the model, over a link with %s", machine.name, machine.link)
             with self._blaming_guest(machine) as negotiation:
-                negotiation.assign(task, is_in_group=machine.key in self._list_computing_keys())
+                negotiation.assign(task, is_in_group=machine.key in list_guest_keys(self._policy.layout))
         self._layout_being_fetched = layout
 
     def _check_download(self, machine: MeasuredGuest, task: Task) -> str | None:
@@ -295,8 +288,7 @@ class GuestNegotiations:
     def _tie_to_group(negotiation: GuestNegotiation, group: RankGroup, rank: int) -> None:
         # While the group loads, its heartbeats would take minutes to notice that the negotiation has ended.
         negotiation.call_on_stop(lambda reason: group.heartbeats.end(reason, rank))
-        # Any listener keeps a departing guest computing. `watch` then handles the departure.
-        negotiation.call_on_leave(lambda: None)
+        negotiation.allows_hand_over = True  # `watch` then handles the guest's departure
 
 
 def describe(error: Exception) -> str:

@@ -105,10 +105,7 @@ def _count_spare_bytes(job: RankJob, weight_bytes: float) -> float:
 def _exiting_when_group_ends(group: RankGroup) -> Iterator[None]:
     """Exit when the group ends, even in the middle of a load, since the next group's process needs the memory."""
 
-    def exit_at_once(_reason: str) -> None:
-        os._exit(GroupBrokenError.EXIT_STATUS)
-
-    group.heartbeats.on_end(exit_at_once)
+    group.heartbeats.on_end(lambda reason: os._exit(GroupBrokenError.EXIT_STATUS))
     with closing(group):
         yield
 

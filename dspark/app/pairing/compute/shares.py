@@ -45,15 +45,12 @@ def choose_parts(guest_speed: float, fitting_parts: range, remembered_parts: int
 
     `fitting_parts` are the shares that the memory allows. `remembered_parts` is kept if it is close to the best share.
     """
-    ideal_parts = min(max(_count_balanced_parts(guest_speed), fitting_parts[0]), fitting_parts[-1])
+    balanced_parts = SHARE_PARTS * guest_speed / (1 + guest_speed)
+    ideal_parts = min(max(balanced_parts, fitting_parts[0]), fitting_parts[-1])
     for preferred_parts, tolerance in ((remembered_parts, _MAX_DRIFT_PARTS), (SHARE_PARTS // 2, _NEARLY_EQUAL_PARTS)):
         if preferred_parts and preferred_parts in fitting_parts and abs(preferred_parts - ideal_parts) <= tolerance:
             return preferred_parts
     return round(ideal_parts)
-
-
-def _count_balanced_parts(guest_speed: float) -> float:
-    return SHARE_PARTS * guest_speed / (1 + guest_speed)
 
 
 class RememberedPart:

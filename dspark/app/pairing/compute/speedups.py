@@ -181,7 +181,8 @@ class HostBaseline(Struct, frozen=True, kw_only=True):
 
         steps = split_log.chat_steps.copy()
         split_s = sum(step.timed.pass_s for step in steps)
-        host_alone_s = min(sum(self._predict_decode_pass_s(step.timed) for step in steps), max_decode_speedup * split_s)
+        predicted_s = sum(self.predict_decode_s(step.timed.tokens, step.timed.position) for step in steps)
+        host_alone_s = min(predicted_s, max_decode_speedup * split_s)
         between_passes_s = sum(step.between_passes_s for step in steps)
         chat_speedup = (host_alone_s + between_passes_s) / (split_s + between_passes_s)
         return self.with_mean_step_of(split_log).combine_speedups(host_alone_s / split_s, prefill_speedup, chat_speedup)
@@ -191,9 +192,6 @@ class HostBaseline(Struct, frozen=True, kw_only=True):
         if timed.all_layers_s is None or self.has_real_prompts:
             return self.predict_prefill_s(timed.tokens, timed.position)
         return timed.all_layers_s
-
-    def _predict_decode_pass_s(self, timed: TimedPass) -> float:
-        return self.predict_decode_s(timed.tokens, timed.position)
 
 
 def estimate_baseline(work: PassWork, costs: ModelCosts, speed: MachineSpeed) -> HostBaseline:

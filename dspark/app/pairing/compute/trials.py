@@ -22,6 +22,9 @@ from dspark.app.pairing.compute.negotiations import GuestNegotiations
 from dspark.app.pairing.compute.pass_log import PassLog, TimedPass
 from dspark.app.pairing.compute.speedups import NO_SPEEDUP, HostBaseline, LayoutSpeedup, PassWork
 from dspark.app.serving.model_setup import ResolvedModel
+from dspark.models.segments import Target
+from dspark_spark.ranks.group_target import GroupTarget
+from dspark_spark.stages.pipeline_target import PipelineTarget
 
 logger = logging.getLogger(__name__)
 
@@ -69,7 +72,7 @@ class LayoutTrials:
             self._unsplit_times = access.time_passes(self._decode_tokens, self._threads)
             log.prefill_passes.append(TimedPass(probes.PREFILL_TOKENS, 0, self._unsplit_times.prefill_s))
             if not log.has_enough_chat_steps:
-                decode_timings = access.time_decode_passes(_TRIAL_DECODE_TOKENS)
+                decode_timings = access.call(lambda target: probes.time_decode_passes(target, _TRIAL_DECODE_TOKENS))
                 log.decode_passes.extend(TimedPass(tokens, 0, pass_s) for tokens, pass_s in decode_timings)
             self._host_speed = access.call(lambda target: probes.measure_speed(self._threads))
         return link, self._host_speed
@@ -80,11 +83,17 @@ class LayoutTrials:
 
     def measure_real_speeds(self, layout: Layout) -> list[float] | None:
         """Return each guest's speed relative to the host in real passes, or None if that cannot be measured."""
-        if not isinstance(layout, RankLayout):
-            return self._access.measure_stage_speeds()
-        imbalance = self._access.measure_imbalance(self._decode_tokens)
-        guest_to_host_work = layout.guest_parts / (SHARE_PARTS - layout.guest_parts)
-        return None if imbalance is None else [guest_to_host_work / imbalance]
+
+        def measure(target: Target) -> list[float] | None:
+            if not isinstance(layout, RankLayout):
+                return probes.measure_stage_speeds(target) if isinstance(target, PipelineTarget) else None
+            if not isinstance(target, GroupTarget):
+                return None
+            imbalance = probes.measure_imbalance(target, self._decode_tokens)
+            guest_to_host_work = layout.guest_parts / (SHARE_PARTS - layout.guest_parts)
+            return None if imbalance is None else [guest_to_host_work / imbalance]
+
+        return self._access.call(measure)
 
     def time_passes(self, layout: Layout) -> LayoutSpeedup:
         """Time the passes of the split target, and return the expected speedup."""

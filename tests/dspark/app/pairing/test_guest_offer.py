@@ -2,7 +2,6 @@
 
 import shutil
 import socket
-import threading
 from contextlib import ExitStack
 from types import SimpleNamespace
 from unittest import mock
@@ -98,15 +97,13 @@ def test_folders_count_as_free_disk_space_unless_a_process_uses_them(monkeypatch
 def test_a_guest_computes_on_until_the_host_has_taken_its_caches(negotiate):
     guest, negotiation = negotiate()
     guest._processes.is_computing = True
-    is_announced = threading.Event()
-    negotiation.call_on_leave(is_announced.set)
+    negotiation.allows_hand_over = True
     assert negotiation.leaves_at_s is None
 
     departure = guest.leave()
     assert 0 < next(departure) < service.HAND_OVER_S
-    assert is_announced.wait(30)
+    wait_until(lambda: negotiation.leaves_at_s is not None)
     negotiation.check()
-    assert negotiation.leaves_at_s is not None
     assert next(departure)
     with pytest.raises(OSError, match="was stopped"):
         guest.connect(None)
@@ -128,7 +125,7 @@ def test_a_guest_whose_caches_nobody_wants_leaves_at_once(negotiate):
 def test_a_guest_waits_for_a_bounded_time_and_only_if_it_computes(negotiate, monkeypatch):
     monkeypatch.setattr(service, "HAND_OVER_S", 0.02)
     guest, negotiation = negotiate()
-    negotiation.call_on_leave(lambda: None)
+    negotiation.allows_hand_over = True
     assert list(guest.leave()) == []
     guest._processes.is_computing = True
     assert list(guest.leave())[-1] == 0

@@ -18,7 +18,7 @@ def test_the_gain_of_a_split_does_not_suffer_if_the_host_has_slowed_down(monkeyp
     access = mock.Mock(is_busy=False, unsplit_log=PassLog(), log=PassLog())
     access.call.side_effect = lambda function: function(None)
     access.time_passes.side_effect = [WHOLE_TIMES, times]
-    access.time_decode_passes.return_value = [(4, WHOLE_TIMES.decode_s)]
+    monkeypatch.setattr(probes, "time_decode_passes", lambda target, token_counts: [(4, WHOLE_TIMES.decode_s)])
     trials = LayoutTrials(access, mock.Mock(), SIZES.work)
     trials.measure_link_and_host(mock.Mock(), is_first=True)
     layout = make_planner().plan_ranks(make_machine())
