@@ -42,9 +42,13 @@ def fetch(listed: CommitListing, names: Sequence[str]) -> Path:
         _check_disk_space(folder, _missing_bytes(folder, files))
         job = DownloadJob(constants.ENDPOINT, str(folder), listed.repository, listed.commit, files)
         is_small = all(file.size for file in files) and sum(file.size for file in files) <= IN_THREAD_MAX_BYTES
-        download = _download_in_thread if is_small else _download_in_child
         with hub_cache.mark_downloading(listed.repository), _bar_for_files(files) as show:
-            download(job, show)
+            if is_small:
+                downloader = Downloader(job, show, allows_xet=False)  # Ctrl-C could not stop Xet's threads
+                for file in files:
+                    downloader.download(file)
+            else:
+                _download_in_child(job, show)
         _delete_abandoned_partial_files(folder)
     return snapshot
 
@@ -154,12 +158,6 @@ def _bar_for_files(files: Sequence[HubFile]) -> Iterator[Progress]:
     except KeyboardInterrupt:
         print("the download is stopped; run the command again to resume it", file=sys.stderr, flush=True)
         raise
-
-
-def _download_in_thread(job: DownloadJob, show: Progress) -> None:
-    downloader = Downloader(job, show, allows_xet=False)  # Ctrl-C could not stop Xet's threads
-    for file in job.files:
-        downloader.download(file)
 
 
 def _download_in_child(job: DownloadJob, show: Progress) -> None:

@@ -479,8 +479,14 @@ def explaining_errors(repository: str, tag: str = "", role: _Role = _TARGET) -> 
     except ModelConfigError:
         raise
     except Exception as error:  # the client passes on its HTTP library's errors, which vary by release
+        from huggingface_hub.constants import HF_HUB_CACHE
+
         failure = hub_api.classify_error(error)
-        if disk_problem := _explain_disk_failure(failure):
+        disk_problems = {
+            "full": f"the cache {HF_HUB_CACHE} is full ({failure}): make room, or set HF_HUB_CACHE",
+            "read-only": f"the cache {HF_HUB_CACHE} cannot be written ({failure}): set HF_HUB_CACHE to another",
+        }
+        if disk_problem := disk_problems.get(failure.cause):
             raise role.refusal(repository, disk_problem) from None
         include_option = f' --include "*{tag}*"' if tag else ""
         local_path = "DIR/FILE.gguf" if tag else "DIR"
@@ -500,13 +506,3 @@ def explaining_errors(repository: str, tag: str = "", role: _Role = _TARGET) -> 
         message_start = f"it is not on this disk ({Path(repository).absolute()}), and"
         advice = advice_by_cause.get(failure.cause, default_advice)
         raise role.refusal(repository, f"{message_start} {advice}") from None
-
-
-def _explain_disk_failure(failure: HubError) -> str | None:
-    """Return the problem and its remedy if the cache's disk is at fault, or None if it is the network."""
-    from huggingface_hub import constants
-
-    return {
-        "full": f"the cache {constants.HF_HUB_CACHE} is full ({failure}): make room, or set HF_HUB_CACHE",
-        "read-only": f"the cache {constants.HF_HUB_CACHE} cannot be written ({failure}): set HF_HUB_CACHE to another",
-    }.get(failure.cause)

@@ -145,13 +145,11 @@ def _parse_file_entry(entry: dict[str, Any]) -> HubFile:
     return HubFile(entry["rfilename"], size or 0, digest if has_valid_digest else "")
 
 
-def fetch_range(
-    repository: str, commit: str, name: str, start: int, count: int, *, patient: bool = True
-) -> tuple[int, bytes]:
+def fetch_range(repository: str, commit: str, name: str, start: int, count: int) -> tuple[int, bytes]:
     """Return a file's size, and up to `count` bytes from `start`. Raises NoRangesError and the client's errors."""
     for attempt in range(1, MAX_REFUSED_URLS + 1):
         try:
-            with _request_range(repository, commit, name, start, count, patient=patient) as (size, reply):
+            with _request_range(repository, commit, name, start, count, patient=True) as (size, reply):
                 part = reply.read()
             break
         except OSError as error:

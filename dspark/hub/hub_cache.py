@@ -24,22 +24,18 @@ def list_repositories() -> dict[str, Path]:
     from huggingface_hub import constants
 
     cache = Path(os.path.realpath(constants.HF_HUB_CACHE))
-    return {repository: cache / folder_name for repository, folder_name in _read_folder_names().items()}
+    return {repository: cache / folder_of(repository).name for repository in list_repository_names()}
 
 
 def list_repository_names() -> list[str]:
     """Return the names of the model repositories in the cache, at the cost of reading one folder."""
-    return list(_read_folder_names())
-
-
-def _read_folder_names() -> dict[str, str]:
     from huggingface_hub import constants
 
     try:
         names = sorted(name for name in os.listdir(constants.HF_HUB_CACHE) if name.startswith("models--"))
     except OSError:
-        return {}
-    return {name.removeprefix("models--").replace("--", "/", 1): name for name in names}
+        return []
+    return [name.removeprefix("models--").replace("--", "/", 1) for name in names]
 
 
 def match_case(repository: str) -> str:

@@ -98,20 +98,18 @@ class ModelFiles:
             return hub.indexed_weights(repository, self.directory) if repository else listed_weights(self.directory)
         if is_single_in_cache(self.directory):
             return [SINGLE]
+        local_names = [file.name for file in _first_matching_files(self.directory, _WEIGHT_PATTERNS)]
         if self.repository is None:
             self.first_of(_WEIGHT_PATTERNS)  # raises if the directory has no weights
-        local_names = [file.name for file in _first_matching_files(self.directory, _WEIGHT_PATTERNS)]
+            return local_names
         try:
-            return local_names if self.repository is None else self._weights_on_hub(self.repository)
+            with hub.explaining_errors(self.repository):
+                listed = hub_api.listing(self.repository, self.directory.name)
+            return _first_listed_files(listed, (SINGLE, *_WEIGHT_PATTERNS)) or [SINGLE]
         except ModelConfigError:  # offline: without an index, nothing says whether the snapshot lacks a file
             if local_names:
                 return local_names
             raise
-
-    def _weights_on_hub(self, repository: str) -> list[str]:
-        with hub.explaining_errors(repository):
-            listed = hub_api.listing(repository, self.directory.name)
-        return _first_listed_files(listed, (SINGLE, *_WEIGHT_PATTERNS)) or [SINGLE]
 
     def tensors(self) -> dict[str, str]:
         """Return the name of each tensor's file, by the tensor's name. Only safetensors are read."""
@@ -313,5 +311,8 @@ def _fetch_descriptions(repository: str, revision: str | None, folder: Path | No
         # All of `METADATA_FILES` are fetched, since `hub.locate` treats a snapshot as complete once it has its weights.
         description_names = {*hub.METADATA_FILES, *_top_level_files(listed, CONFIGS), *vocabulary} & listed.files.keys()
         if download.fetch(listed, sorted(description_names)).is_dir():
-            versions.move_reference(listed, revision)
+            if revision in (None, "main"):
+                versions.move_main(listed, may_hide_files=True)
+            else:
+                hub_cache.write_ref(listed, revision)
         return listed.snapshot

@@ -80,12 +80,6 @@ def find_manifest_file(name: str) -> Path | None:
     return manifest.path if manifest else None
 
 
-def find(name: str) -> Path | None:
-    """Return the GGUF of an Ollama model, or None. Raise ModelConfigError if dspark cannot serve it as Ollama would."""
-    manifest = _find_manifest(name)
-    return _find_servable_gguf(name, manifest.root, manifest.path) if manifest else None
-
-
 def read_modelfile(name: str) -> Modelfile:
     """Return the settings of an Ollama model, which are empty if Ollama lacks it. Raises ModelConfigError."""
     manifest = _find_manifest(name)
@@ -189,8 +183,11 @@ def _read_layers(root: Path, manifest: Path) -> dict[str, list[Path]]:
     return max(candidates, key=lambda layers: os.path.isfile(layers["model"][0]), default={})
 
 
-def _find_servable_gguf(name: str, root: Path, manifest: Path) -> Path:
-    layers = _read_layers(root, manifest)
+def find(name: str) -> Path | None:
+    """Return the GGUF of an Ollama model, or None. Raise ModelConfigError if dspark cannot serve it as Ollama would."""
+    if (manifest := _find_manifest(name)) is None:
+        return None
+    layers = _read_layers(manifest.root, manifest.path)
     if "adapter" in layers:
         base = layers.get("model", ["BASE.gguf"])[0]
         remedy = explain_gguf_merge(shlex.quote(str(base)), shlex.quote(str(layers["adapter"][0])))

@@ -45,7 +45,13 @@ class PartialModel(Struct, frozen=True):
             logger.info("downloading %s MB of %s, which drafting needs", f"{missing_mb:,.0f}", self.repository)
         with hub.explaining_errors(self.repository):
             for file, start, count in missing_pieces:
-                _download_range(self, file, start, count)
+                name = file.relative_to(self.folder).as_posix()
+                _, content = hub_api.fetch_range(self.repository, self.folder.name, name, start, count)
+                with file.open("r+b") as out:
+                    out.seek(start)
+                    out.write(content)
+                    out.flush()
+                    os.fsync(out.fileno())
                 _done_marker(file, start, count).touch()
 
 
@@ -122,16 +128,6 @@ def _create_partial_model(
         with suppress(OSError):
             header_only.rename(folder)
     return folder.is_dir()
-
-
-def _download_range(model: PartialModel, file: Path, start: int, count: int) -> None:
-    name = file.relative_to(model.folder).as_posix()
-    _, content = hub_api.fetch_range(model.repository, model.folder.name, name, start, count)
-    with file.open("r+b") as out:
-        out.seek(start)
-        out.write(content)
-        out.flush()
-        os.fsync(out.fileno())
 
 
 def _done_marker(file: Path, start: int, count: int) -> Path:

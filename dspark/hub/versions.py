@@ -85,14 +85,6 @@ def keep(listed: CommitListing, model: str) -> None:
         pin(listed.repository, model, snapshot, ignoring=[listed.commit])
 
 
-def move_reference(listed: CommitListing, revision: str | None) -> None:
-    """Point `refs/<revision>` at the commit from which a checkpoint's files have been fetched. Raises OSError."""
-    if revision in (None, "main"):
-        move_main(listed, may_hide_files=True)
-    else:
-        hub_cache.write_ref(listed, revision)
-
-
 def move_main(listed: CommitListing, *, may_hide_files: bool) -> None:
     """Point `refs/main`, by which other programs find files offline, at the listing's commit. Raises OSError.
 

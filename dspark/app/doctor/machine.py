@@ -71,6 +71,11 @@ class MachineDiagnosis:
     findings: list[str] = field(default_factory=list)
     usable: bool = True
 
+    def fail(self, finding: str) -> None:
+        """Add a finding that keeps dspark from working correctly."""
+        self.findings.append(finding)
+        self.usable = False
+
 
 def examine(device: str = "cpu", engine: str = AUTO) -> MachineDiagnosis:
     """Look at the machine, in a second or two. A GPU is checked with tiny models, each in a process of its own."""
@@ -82,7 +87,7 @@ def examine(device: str = "cpu", engine: str = AUTO) -> MachineDiagnosis:
         "python": platform.python_version(),
         "system": f"{platform.system()} {platform.machine()}",
         "cores": len(core_choice.cores),
-        "memory_gib": _memory_gib(),
+        "memory_gib": round(psutil.virtual_memory().total / 2**30, 1),
         "native_bf16": cores.fast_bf16(),
         "row_kernels": str(native.choice()),
         "c_compiler": shutil.which("cc") or shutil.which("gcc") or "none",
@@ -112,8 +117,7 @@ def examine(device: str = "cpu", engine: str = AUTO) -> MachineDiagnosis:
             packages.need_torch(f"--engine {engine}")
         report.choices["engines_in_order"] = [name for name in engines if name != "torch" or packages.has("torch")]
     except UserError as error:
-        report.findings.append(str(error))
-        report.usable = False
+        report.fail(str(error))
     return report
 
 
@@ -122,17 +126,12 @@ def engine_options(device: str, engine: str) -> ModelEngineOptions:
     return ModelEngineOptions(engine, device, cores.choose_dtype("auto", device, engine), n_gpu_layers=AUTO_LAYERS)
 
 
-def _memory_gib() -> float:
-    return round(psutil.virtual_memory().total / 2**30, 1)
-
-
 def _check_packages(report: MachineDiagnosis) -> None:
     for name, purpose in _PACKAGES.items():
         if importlib.util.find_spec(name) is not None:
             continue
         if name in _REQUIRED_PACKAGES:
-            report.findings.append(f"{name} is not installed ({purpose})")
-            report.usable = False
+            report.fail(f"{name} is not installed ({purpose})")
         else:
             report.facts[name] = f"none; needed only for {purpose}"
 
@@ -161,12 +160,11 @@ def _check_known_bits(report: MachineDiagnosis, instructions: str) -> None:
     differences = known_bits.list_differences(instructions)
     if differences:
         report.facts["known_bits"] = False
-        report.findings.append(
+        report.fail(
             f"the {instructions} kernels compute other bits than they must ({'; '.join(map(str, differences))}), so "
             "texts may differ from other machines': install dspark again without CFLAGS of your own. If that does not "
             f"help, choose a lower instruction set with {step_library.LIMIT_VARIABLE}, and report this"
         )
-        report.usable = False
 
 
 def _check_torch(report: MachineDiagnosis) -> None:
@@ -175,8 +173,7 @@ def _check_torch(report: MachineDiagnosis) -> None:
             f"none; --device cuda, training and other dtypes need `{packages.install_remedy('torch')}`"
         )
         if step_library.library() is None:
-            report.findings.append("neither the compiled pass nor torch is there, so only llama.cpp could run a model")
-            report.usable = False
+            report.fail("neither the compiled pass nor torch is there, so only llama.cpp could run a model")
         return
     import torch
 
@@ -205,8 +202,7 @@ def _check_transports(report: MachineDiagnosis) -> None:
     report.transports = transport_check.examine()
     default_transport, answer = next(iter(report.transports.items()))
     if answer != transport_check.WORKS:
-        report.findings.append(f"the default transport does not work: {default_transport}: {answer}")
-        report.usable = False
+        report.fail(f"the default transport does not work: {default_transport}: {answer}")
 
 
 def _check_device(report: MachineDiagnosis, device: str) -> None:
@@ -215,8 +211,7 @@ def _check_device(report: MachineDiagnosis, device: str) -> None:
     try:
         check_device(device)
     except UserError as error:
-        report.findings.append(str(error))
-        report.usable = False
+        report.fail(str(error))
         return
     print(f"checking --device {device} against the CPU ...", file=sys.stderr, flush=True)
     for check in checks.list_torch_checks(device):
@@ -226,8 +221,7 @@ def _check_device(report: MachineDiagnosis, device: str) -> None:
             report.device[name] = outcome.summary
         else:
             report.device[name] = f"FAILED: {outcome.summary}"
-            report.findings.append(f"--device {device} fails the check of {name}: do not serve on it, and report this")
-            report.usable = False
+            report.fail(f"--device {device} fails the check of {name}: do not serve on it, and report this")
 
 
 def _run_check(check: checks.DoctorCheck) -> checks.DoctorOutcome:
@@ -280,8 +274,7 @@ def _compare_results(report: MachineDiagnosis, gpu: int | None, device_name: str
     rows = outcome.table[1:] or [["a tiny model", f"FAILED: {outcome.summary}"]]
     report.llama_cpp |= {f"{device_name}, {pass_name}": differences for pass_name, differences in rows}
     if outcome.verdict is not checks.DoctorVerdict.PASSED:
-        report.findings.append(f"llama.cpp's {device_name} fails against {reference}: {remedy}")
-        report.usable = False
+        report.fail(f"llama.cpp's {device_name} fails against {reference}: {remedy}")
 
 
 def _check_port(report: MachineDiagnosis, port: int) -> None:

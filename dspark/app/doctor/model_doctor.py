@@ -59,8 +59,7 @@ def examine(model: str, device: str = "cpu", engine: str = AUTO) -> MachineDiagn
             )
     report.usable = not report.findings
     if report.usable and _has_only_pytorch_weights(path):
-        report.findings.append(summarize(path).refusal or f"it has {NO_SAFETENSORS}")
-        report.usable = False
+        report.fail(summarize(path).refusal or f"it has {NO_SAFETENSORS}")
     if report.usable:
         _add_engine_choice(report, path, engine_options(device, engine))
     has_tokenizer = tokenizer_file(folder, "tokenizer.json").is_file()
@@ -97,8 +96,7 @@ def _add_engine_choice(report: MachineDiagnosis, path: Path, options: ModelEngin
             report.choices["engine"] = "none serves it as a target, since it is a drafter"
         else:
             report.choices["engine"] = "none serves it as a target"
-            report.findings.append(str(error))
-            report.usable = False
+            report.fail(str(error))
         return
     report.choices["engine"] = engine.name
     _add_chat_format(report, source)
@@ -114,8 +112,7 @@ def _add_engine_choice(report: MachineDiagnosis, path: Path, options: ModelEngin
                 check_target(engine.source.config, dict(engine.source.stored()))
                 engine.source.ngram_table()
         except UserError as error:
-            report.findings.append(str(error))
-            report.usable = False
+            report.fail(str(error))
 
 
 def _add_chat_format(report: MachineDiagnosis, source: TargetSource) -> None:

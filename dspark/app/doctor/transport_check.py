@@ -9,6 +9,7 @@ import os
 import ssl
 import tempfile
 import time
+from contextlib import closing
 from pathlib import Path
 
 from dspark_proto import encode_frame
@@ -45,15 +46,11 @@ def round_trip(endpoint: str, worker: Security | None = None, verifier: Security
     `worker` and `verifier` are the security settings of the listening end and of the connecting end.
     """
     try:
-        server = open_server(endpoint, worker or Security())
-        try:
-            client = open_client(server.endpoint, verifier or Security())
-            try:
-                return _exchange(server, client)
-            finally:
-                client.close()
-        finally:
-            server.close()
+        with (
+            closing(open_server(endpoint, worker or Security())) as server,
+            closing(open_client(server.endpoint, verifier or Security())) as client,
+        ):
+            return _exchange(server, client)
     except TransportError as error:
         return str(error)
 

@@ -8,17 +8,11 @@ keeps the model's files is no change. Nothing here asks the hub.
 import json
 from contextlib import suppress
 from pathlib import Path
-from typing import NamedTuple
 
 from dspark.app.instances import registry
 from dspark.errors import UserError
 
 STAMPS_FILE = "model-files.json"
-
-
-class _Stamp(NamedTuple):
-    size_bytes: int
-    modified_ns: int
 
 
 def record_for_this_server() -> None:
@@ -37,12 +31,12 @@ def is_outdated(instance: registry.ServerInstance) -> bool:
     except OSError, ValueError:
         return False
     # A new shard is no change: another program may download vision weights that dspark has skipped.
-    has_changed = any(current_stamps.get(name) != (stamp and _Stamp(*stamp)) for name, stamp in loaded_stamps.items())
+    has_changed = any(current_stamps.get(name) != stamp for name, stamp in loaded_stamps.items())
     is_still_on_disk = any(current_stamps.values())
     return has_changed and is_still_on_disk
 
 
-def _stamp_files(target: str) -> dict[str, _Stamp | None]:
+def _stamp_files(target: str) -> dict[str, list[int] | None]:
     from dspark.hub import model_names
 
     resolved = model_names.resolve_stored(target)
@@ -50,7 +44,7 @@ def _stamp_files(target: str) -> dict[str, _Stamp | None]:
     return stamp_model_files(path, resolved.name) if path else {}
 
 
-def stamp_model_files(path: Path, target: str = "") -> dict[str, _Stamp | None]:
+def stamp_model_files(path: Path, target: str = "") -> dict[str, list[int] | None]:
     """Return a stamp for each file that the model has on disk, and None for each optional file that it lacks.
 
     If `target` names an Ollama model, its manifest is stamped too, since `ollama create` may change only that file.
@@ -67,8 +61,8 @@ def stamp_model_files(path: Path, target: str = "") -> dict[str, _Stamp | None]:
     return stamps
 
 
-def _stamp(file: Path) -> _Stamp | None:
+def _stamp(file: Path) -> list[int] | None:
     if not file.is_file():
         return None
     status = file.stat()
-    return _Stamp(status.st_size, status.st_mtime_ns)
+    return [status.st_size, status.st_mtime_ns]  # a list, so that it equals its copy from JSON

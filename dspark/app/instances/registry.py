@@ -109,11 +109,13 @@ class ServerInstance(Struct, frozen=True):
 
     def is_locked(self) -> bool:
         """Return whether a process on any machine holds the server's lock file."""
-        try:
-            with (self.folder / LOCK_FILE).open("r+b") as lock:
-                return not system.try_lock(lock.fileno())
-        except OSError:
-            return False
+        return is_file_locked(self.folder / LOCK_FILE)
+
+
+def is_file_locked(path: Path) -> bool:
+    with suppress(OSError), path.open("r+b") as file:
+        return not system.try_lock(file.fileno())
+    return False
 
 
 def state_root() -> Path:

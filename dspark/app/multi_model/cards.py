@@ -10,7 +10,7 @@ import time
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
-from typing import Any, NamedTuple
+from typing import Any
 
 import msgspec
 import typer
@@ -61,11 +61,6 @@ class _LastLoad:
     """The bodies of its answers to /props and /tokenizer_info, by path."""
 
 
-class _EncodedCards(NamedTuple):
-    model: OfferedModel
-    cards: list[msgspec.Raw]
-
-
 class ModelCards:
     """The descriptions of all models. Only the event loop may use them."""
 
@@ -74,7 +69,7 @@ class ModelCards:
         self._fixed_contexts = fixed_contexts
         self._created = int(time.time())
         self._last_loads: dict[str, _LastLoad] = {}
-        self._unrequested_cards: dict[str, _EncodedCards] = {}
+        self._unrequested_cards: dict[str, tuple[OfferedModel, list[msgspec.Raw]]] = {}
         """The encoded cards of the models that no request has named. There may be hundreds, and clients poll them."""
 
     def remember(self, server: ModelServer) -> None:
@@ -117,10 +112,11 @@ class ModelCards:
             if model.name in self._pool.models:
                 cards += self._encode(model)
                 continue
-            cached = self._unrequested_cards.get(model.name)
-            if cached is None or cached.model is not model:
-                cached = self._unrequested_cards[model.name] = _EncodedCards(model, self._encode(model))
-            cards += cached.cards
+            cached_model, model_cards = self._unrequested_cards.get(model.name, (None, []))
+            if cached_model is not model:
+                model_cards = self._encode(model)
+                self._unrequested_cards[model.name] = model, model_cards
+            cards += model_cards
         return cards
 
     def _encode(self, model: OfferedModel) -> list[msgspec.Raw]:

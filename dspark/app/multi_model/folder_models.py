@@ -180,7 +180,8 @@ class FolderModels:
 
     def _read(self, parts: tuple[str, ...]) -> _FolderContents:
         folder = self.root.joinpath(*parts)
-        return self._contents.get(parts, lambda: _read_folder(folder, holds_heads=_is_mtp_head_folder(parts)))
+        holds_heads = len(parts) > 1 and gguf_names.in_head_folder(f"{parts[-1]}/head.gguf")  # MTP heads
+        return self._contents.get(parts, lambda: _read_folder(folder, holds_heads=holds_heads))
 
 
 def _summarize(path: Path) -> ModelSummary:
@@ -200,10 +201,6 @@ def _summarize(path: Path) -> ModelSummary:
 
 def _is_broken_link(path: Path | os.DirEntry[str]) -> bool:
     return path.is_symlink() and not os.path.exists(path)
-
-
-def _is_mtp_head_folder(parts: tuple[str, ...]) -> bool:
-    return len(parts) > 1 and gguf_names.in_head_folder(f"{parts[-1]}/head.gguf")
 
 
 def _read_folder(folder: Path, *, holds_heads: bool) -> tuple[_FolderContents, list[Path]]:

@@ -62,15 +62,12 @@ def _read_opening(messages: object) -> tuple[list[str], bool]:
     texts: list[str] = []
     for message in _list_objects(messages):
         role_or_type = message.get("role") or message.get("type")  # Responses API items may have no role
+        is_tool_call = isinstance(role_or_type, str) and role_or_type.endswith("_call")
         if role_or_type == "user":
             texts += _read_texts(message.get("content"))
-        elif role_or_type in ("assistant", "reasoning") or _is_tool_call(role_or_type):
+        elif role_or_type in ("assistant", "reasoning") or is_tool_call:
             return texts, True
     return texts, False
-
-
-def _is_tool_call(item_type: object) -> bool:
-    return isinstance(item_type, str) and item_type.endswith("_call")
 
 
 def _read_texts(content: object) -> list[str]:

@@ -5,7 +5,6 @@ all the files, links and folders that it needs, and items may share some. huggin
 used, because it omits damaged repositories and follows links out of the cache.
 """
 
-import os
 import re
 from collections import defaultdict
 from collections.abc import Iterator
@@ -103,7 +102,7 @@ def _split_repository(repository_item: StoredItem) -> Iterator[StoredItem]:
             other_tags=frozenset(map(str.lower, tags)),
             path=repository_item.path / "snapshots" / version_in_use.name / name if version_in_use else min(paths),
             entries=entries,
-            is_complete=any(_has_all_parts(path) for path in paths),
+            is_complete=any(hub_cache.is_whole(path.parent, path.name) for path in paths),
         )
 
     has_checkpoint = any(map(_has_weights, visible_files(repository_item.path, "snapshots/*")))
@@ -142,7 +141,3 @@ def _has_weights(snapshot: Path) -> bool:
             return all((snapshot / name).is_file() for name in names)
     suffixes = {file.suffix for file in visible_files(snapshot, "**/*")}
     return bool(suffixes & {".safetensors", ".bin", ".pt", ".pth", ".onnx"})
-
-
-def _has_all_parts(gguf: Path) -> bool:
-    return all(os.path.isfile(gguf.with_name(part)) for part in gguf_files(gguf.name))

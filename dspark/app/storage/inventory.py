@@ -31,12 +31,10 @@ from dspark.startup.model_summary import ModelSummary
 def list_items() -> list[StoredItem]:
     """Return all models, the caches that are not empty, and the add-ons."""
     caches = [cache for cache in _list_caches() if size_bytes(cache.entries) or os.path.islink(cache.path)]
-    return [*hub_items.list_items(), *_list_models_of_other_programs(), *caches, *_list_addons()]
-
-
-def _list_addons() -> Iterator[StoredItem]:
+    items = [*hub_items.list_items(), *_list_models_of_other_programs(), *caches]
     for name, path in addons.installed().items():
-        yield StoredItem(name=name, kind="add-on", path=path, entries=scan(path), note="from `dspark install`")
+        items.append(StoredItem(name=name, kind="add-on", path=path, entries=scan(path), note="from `dspark install`"))
+    return items
 
 
 def _list_models_of_other_programs() -> Iterator[StoredItem]:

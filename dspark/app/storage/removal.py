@@ -24,7 +24,6 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from dspark import system
 from dspark.app.instances import registry
 from dspark.app.storage import hub_items, links
 from dspark.app.storage.items import (
@@ -134,7 +133,8 @@ def _select(name: str, stored_items: Sequence[StoredItem]) -> list[StoredItem]:
             raise _foreign_model_error(name, foreign_items[0].owner)
         hint = wrong_names.near_match(addresses.to_name(name) or name, [item.name for item in stored_items])
         raise UserError(f"dspark has stored nothing named {name!r}{hint}: give a name that `dspark ls` shows")
-    if items[0].repository and _is_path_of_model(name):
+    path = local_paths.find(name) if items[0].repository else None
+    if path is not None and (os.path.isfile(path) or os.path.isfile(path / "config.json")):
         raise UserError(
             f"{name} is also a model in this folder, so nothing was deleted: "
             "to delete the one in the cache, run the command in another folder"
@@ -184,11 +184,6 @@ def _holds_model(item: StoredItem, resolved: ResolvedName) -> bool:
     return file is None or real_path(file.parent) / file.name in item.entries
 
 
-def _is_path_of_model(name: str) -> bool:
-    path = local_paths.find(name)
-    return path is not None and (os.path.isfile(path) or os.path.isfile(path / "config.json"))
-
-
 def _ambiguity_error(name: str, items: Sequence[StoredItem]) -> UserError:
     item_names = " or ".join(item.name for item in items)
     return UserError(f"{name} may stand for several files, so nothing was deleted: give {item_names}")
@@ -229,14 +224,8 @@ def _has_tag(item: StoredItem, tag: str, *, is_address: bool) -> bool:
 def _refuse_items_in_use(items: Sequence[StoredItem]) -> None:
     for item in items:
         for folder, pattern in item.locks:
-            if any(map(_is_locked, visible_files(folder, pattern))):
+            if any(map(registry.is_file_locked, visible_files(folder, pattern))):
                 raise UserError(f"another process is downloading or using {item.name}: stop it first")
-
-
-def _is_locked(path: Path) -> bool:
-    with suppress(OSError), path.open("r+b") as file:
-        return not system.try_lock(file.fileno())
-    return False
 
 
 def _delete(path: Path, listed_stat: os.stat_result) -> int:

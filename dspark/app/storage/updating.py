@@ -28,8 +28,9 @@ def update(
         old_snapshot = hub_cache.snapshot_of(listing.repository, current)
         old_names = hub_cache.list_files(old_snapshot)
         old_model = current.relative_to(old_snapshot).as_posix()
+        model_files = {part for model in gguf_names.list_models(list(listing.files)) for part in gguf_files(model)}
         # Link the unchanged companions into the new snapshot, so that an option such as --no-mmproj does not lose them.
-        companions = {file for file in old_names if file.endswith(".gguf")} - _list_model_files(listing)
+        companions = {file for file in old_names if file.endswith(".gguf")} - model_files
         unchanged = [file for file in companions if versions.is_unchanged(old_snapshot, listing, file)]
         versions.link_files(old_snapshot, listing.snapshot, unchanged)
         for method in finding.METHODS:
@@ -39,10 +40,6 @@ def update(
         encoder.download()
     newest.download()
     newest.activate(listing)
-
-
-def _list_model_files(listing: CommitListing) -> set[str]:
-    return {part for model in gguf_names.list_models(list(listing.files)) for part in gguf_files(model)}
 
 
 def _download_drafter(listing: CommitListing, model: str, method: str, old_drafters: Collection[str]) -> None:
