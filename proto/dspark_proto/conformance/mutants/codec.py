@@ -31,6 +31,7 @@ from ..forge import (
     with_control,
 )
 from ..record import Role
+from .frame_checks import IN_CODECS_AND_DRAFTERS, IN_EVERY_ROLE
 from .mutant import Mutant
 
 _VALID_CONTROL = b"\x92\0\0"
@@ -229,65 +230,56 @@ def _has_crc32c_body(frame: bytes) -> bool:
 
 def codec_mutants() -> list[Mutant]:
     decoders: list[tuple[str, str, BuggyDecode]] = [
-        ("codec-any-magic", "does not compare the magic", _repair_first(repairs.fix_magic)),
-        ("codec-no-prefix-crc", "does not compare the prefix crc", _repair_first(repairs.fix_prefix_crc)),
-        ("codec-zlib-crc", "accepts zlib's crc as well", _repair_first(_accept_zlib_crc)),
-        ("codec-any-major", "does not compare the major version", _repair_first(repairs.fix_major_version)),
-        ("codec-unknown-type", "treats unknown types as PING", _repair_first(repairs.fix_unknown_type)),
-        ("codec-flags", "ignores flags", _repair_first(repairs.clear_flags)),
-        ("codec-reserved", "ignores the reserved field", _repair_first(repairs.clear_reserved)),
-        ("codec-true-lengths", "does not bound lengths", _repair_first(repairs.fix_lengths)),
-        ("codec-size", "ignores missing and trailing bytes", _repair_first(repairs.fix_frame_size)),
-        ("codec-short", "reads past the end of a short prefix", _repair_first(_pad_short_prefix)),
-        ("codec-no-control-crc", "does not compare the control crc", _repair_first(repairs.fix_control_crc)),
-        ("codec-padding", "does not look at padding", _repair_first(repairs.clear_padding)),
-        ("codec-no-body-checksum", "does not compare body checksums", _repair_first(repairs.fix_body_checksums)),
-        ("codec-body-count", "does not check the prefix's body count", _repair_first(repairs.fix_body_count)),
-        ("codec-loose-msgpack", "accepts any msgpack", _repair_first(repairs.make_canonical)),
-        ("codec-extensions", "skips extensions", _repair_first(_accept_extensions)),
-        ("codec-clamps", "clamps fields into their ranges", _repair_first(repairs.clamp_fields)),
-        ("codec-unfinished", "reads missing values as zeros", _repair_first(_accept_truncated_control)),
-        ("codec-wraps", "wraps single values into an array", _repair_first(_accept_scalar_control)),
-        ("codec-deep", "has no limit of depth", _repair_first(_accept_deep_nesting)),
-        ("codec-long-lists", "has no limit of lists", _repair_first(_accept_long_list)),
-        ("codec-loose-text", "accepts any text", _repair_first(_accept_invalid_text)),
-        ("codec-negative", "accepts negative numbers", _repair_first(_accept_negative)),
+        *((name, bug, _repair_first(repair)) for name, bug, repair in IN_EVERY_ROLE + IN_CODECS_AND_DRAFTERS),
+        ("zlib-crc", "accepts zlib's crc as well", _repair_first(_accept_zlib_crc)),
+        ("short", "reads past the end of a short prefix", _repair_first(_pad_short_prefix)),
+        ("extensions", "skips extensions", _repair_first(_accept_extensions)),
+        ("clamps", "clamps fields into their ranges", _repair_first(repairs.clamp_fields)),
+        ("unfinished", "reads missing values as zeros", _repair_first(_accept_truncated_control)),
+        ("wraps", "wraps single values into an array", _repair_first(_accept_scalar_control)),
+        ("deep", "has no limit of depth", _repair_first(_accept_deep_nesting)),
+        ("long-lists", "has no limit of lists", _repair_first(_accept_long_list)),
+        ("loose-text", "accepts any text", _repair_first(_accept_invalid_text)),
+        ("negative", "accepts negative numbers", _repair_first(_accept_negative)),
         (
-            "codec-bomb",
+            "bomb",
             "allocates what a header promises",
             _swap_error_code(ErrorCode.NONCANONICAL, ErrorCode.LIMIT_EXCEEDED, _claims_huge_length),
         ),
         (
-            "codec-no-minor",
+            "no-minor",
             "refuses other minor versions",
             _refuse_valid(ErrorCode.BAD_VERSION, lambda frame: frame[MINOR_BYTE] != 0),
         ),
         (
-            "codec-no-stats",
+            "no-stats",
             "does not know STATS",
             _refuse_valid(ErrorCode.UNKNOWN_TYPE, lambda frame: frame[TYPE_BYTE] == MessageType.STATS),
         ),
         (
-            "codec-63-bit",
+            "63-bit",
             "refuses numbers above 2^63",
             _refuse_valid(ErrorCode.BAD_FIELD, lambda frame: b"\xcf\xff" in control_of(frame)),
         ),
         (
-            "codec-no-str8",
+            "no-str8",
             "refuses longer text",
             _refuse_valid(ErrorCode.NONCANONICAL, lambda frame: b"\xd9\x60" in control_of(frame)),
         ),
         (
-            "codec-xxh3-only",
+            "xxh3-only",
             "does not know CRC32C bodies",
             _refuse_valid(ErrorCode.BAD_BODY_CHECKSUM, _has_crc32c_body),
         ),
-        ("codec-unaligned", "rounds body lengths", _repair_first(_round_body_length)),
-        ("codec-other-bytes", "encodes the minor version that it got", _echo_minor_version),
-        ("codec-early-magic", "compares the magic before the length", _check_magic_first),
+        ("unaligned", "rounds body lengths", _repair_first(_round_body_length)),
+        ("other-bytes", "encodes the minor version that it got", _echo_minor_version),
+        ("early-magic", "compares the magic before the length", _check_magic_first),
     ]
     decoders += [
-        (f"codec-eager-{name.replace(' ', '-')}", f"checks {name} out of order", _check_first(code, has_fault))
+        (f"eager-{name.replace(' ', '-')}", f"checks {name} out of order", _check_first(code, has_fault))
         for name, code, has_fault in _EARLY_CHECKS
     ]
-    return [Mutant(name, Role.CODEC, bug, partial(_MutantCodec, buggy_decode)) for name, bug, buggy_decode in decoders]
+    return [
+        Mutant(f"codec-{name}", Role.CODEC, bug, partial(_MutantCodec, buggy_decode))
+        for name, bug, buggy_decode in decoders
+    ]

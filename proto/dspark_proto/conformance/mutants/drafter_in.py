@@ -18,7 +18,7 @@ from ...limits import GENERATION_MAX, NO_COMMIT, SLOT_NONE
 from ...messages import Cancel, Close, Commit, Context, ErrorMessage, Open, Ping, Reset, Stats, Step, StepItem
 from ...negotiation import hello_message
 from ...prefix import Key
-from ...registry import Cause, Checksum, ErrorCode, Lane, MessageType, Scope, SupportPolicy
+from ...registry import Cause, ErrorCode, Lane, MessageType, Scope, SupportPolicy
 from ...states import SlotState
 from .. import repairs
 from ..facts import reference_facts
@@ -31,6 +31,7 @@ from ..filters import (
     edit_fields,
     edit_step_items,
     has_type,
+    key_of_item,
     on_message,
     reencode,
     repairing,
@@ -38,7 +39,8 @@ from ..filters import (
     slot_of,
     try_decode,
 )
-from ..forge import FLAGS_BYTE, MAJOR_BYTE, MINOR_BYTE, TYPE_BYTE, patch_prefix, prefix_field, sparse_reply_bytes
+from ..forge import FLAGS_BYTE, MAJOR_BYTE, TYPE_BYTE, patch_prefix, prefix_field, sparse_reply_bytes
+from . import frame_checks
 
 
 def _drop_bad_prefix(peer: FilteredPeer, raw: bytes) -> list[bytes]:
@@ -91,11 +93,8 @@ def _wrap_slot(peer: FilteredPeer, raw: bytes) -> list[bytes]:
 
 def _repair_generation(peer: FilteredPeer, raw: bytes) -> list[bytes]:
     """Overwrite a frame's generation with the current one, as if only slot and round were compared."""
-    if not repairs.has_valid_prefix(raw) or raw[TYPE_BYTE] not in (
-        MessageType.CONTEXT,
-        MessageType.STEP,
-        MessageType.COMMIT,
-    ):
+    keeps_generation = (MessageType.CONTEXT, MessageType.STEP, MessageType.COMMIT)
+    if not repairs.has_valid_prefix(raw) or raw[TYPE_BYTE] not in keeps_generation:
         return [raw]
     slot = slot_of(peer, prefix_field(raw, "slot"))
     if slot is None:
@@ -190,13 +189,10 @@ def _replay_first_step(peer: FilteredPeer, frame: Frame[Step]) -> bytes | None:
     return bytes(first_step) if len(step.items) == 1 else None
 
 
-def _repair_key(peer: FilteredPeer, raw: bytes) -> list[bytes]:
+def _repair_key(peer: FilteredPeer, frame: Frame[Step]) -> bytes | None:
     """Make the key in the prefix of a STEP match its only item."""
-    frame = try_decode(raw)
-    if frame is None or not isinstance(frame.message, Step) or len(frame.message.items) != 1:
-        return [raw]
-    item = frame.message.items[0]
-    return [reencode(frame, key=Key(item.slot, item.generation, item.round))]
+    items = frame.message.items
+    return reencode(frame, key=key_of_item(items[0])) if len(items) == 1 else None
 
 
 def _keep_first_item(peer: FilteredPeer, frame: Frame[Step]) -> bytes | None:
@@ -205,8 +201,7 @@ def _keep_first_item(peer: FilteredPeer, frame: Frame[Step]) -> bytes | None:
     if len(step.items) < 2:
         return None
     item = step.items[0]
-    key = Key(item.slot, item.generation, item.round)
-    return bytes(encode_frame(Step((item,), step.bodies[:1]), key, frame.bodies[:1]))
+    return bytes(encode_frame(Step((item,), step.bodies[:1]), key_of_item(item), frame.bodies[:1]))
 
 
 def _replay_accept(peer: FilteredPeer, frame: Frame[Hello]) -> list[bytes]:
@@ -273,32 +268,11 @@ def _drop_second_reset(peer: FilteredPeer, raw: bytes) -> list[bytes]:
 
 # In HELLO's mask `checksums`, the value 1 is CRC32C and 2 is XXH3-64.
 INCOMING: FilterTable = (
-    ("any-magic", "does not compare the magic", repairing(repairs.fix_magic)),
-    ("no-prefix-crc", "does not compare the prefix crc", repairing(repairs.fix_prefix_crc)),
-    ("any-major", "does not compare the major version", repairing(repairs.fix_major_version)),
-    ("unknown-type", "treats unknown types as PING", repairing(repairs.fix_unknown_type)),
-    ("flags", "ignores flags", repairing(repairs.clear_flags)),
-    ("reserved", "ignores the reserved field", repairing(repairs.clear_reserved)),
-    ("true-lengths", "does not bound lengths", repairing(repairs.fix_lengths)),
-    ("size", "ignores missing and trailing bytes", repairing(repairs.fix_frame_size)),
-    ("no-control-crc", "does not compare the control crc", repairing(repairs.fix_control_crc)),
-    ("padding", "does not look at padding", repairing(repairs.clear_padding)),
-    ("no-body-checksum", "does not compare body checksums", repairing(repairs.fix_body_checksums)),
-    (
-        "any-checksum-kind",
-        "accepts bodies under any checksum",
-        repairing(lambda frame: repairs.fix_body_checksums(frame, Checksum.XXH3_64)),
-    ),
-    ("body-count", "does not check the prefix's body count", repairing(repairs.fix_body_count)),
-    ("loose-msgpack", "accepts any msgpack", repairing(repairs.make_canonical)),
+    *frame_checks.IN_BOTH_PEERS,
+    *((name, bug, repairing(repair)) for name, bug, repair in frame_checks.IN_CODECS_AND_DRAFTERS),
     ("clamps", "clamps fields into their ranges", _clamp_except_hello),
     ("clamps-hello", "clamps the fields of a HELLO", _clamp_hello),
     ("uncounted", "drops bad prefixes without counting", _drop_bad_prefix),
-    (
-        "refuses-minor",
-        "drops other minor versions",
-        lambda peer, frame: [] if repairs.has_valid_prefix(frame) and frame[MINOR_BYTE] else [frame],
-    ),
     ("dies-short", "crashes on a short frame", _crash_if(lambda frame: len(frame) < 48)),
     ("dies-big", "crashes on a big frame", _crash_if(lambda frame: len(frame) > 2**20)),
     ("dies-garbage", "crashes on garbage", _crash_if(lambda frame: frame[:4] != b"DSPK")),
@@ -390,7 +364,7 @@ INCOMING: FilterTable = (
     ("any-round", "accepts rounds in any order", edit_step_items(_repair_round)),
     ("no-step-commit", "ignores commits in STEP", edit_step_items(_remove_commit)),
     ("reused-key", "answers a used key from its cache", on_message(Step, _replay_first_step)),
-    ("any-prefix-key", "does not compare prefix and item", _repair_key),
+    ("any-prefix-key", "does not compare prefix and item", on_message(Step, _repair_key)),
     ("first-item", "takes only the first item of a STEP", on_message(Step, _keep_first_item)),
     ("no-context-version", "forgets the context version", edit_step_items(lambda peer, item: {"context_version": 0})),
     ("needs-taps", "ignores STEP without taps", on_message(Step, lambda peer, frame: None if frame.bodies else [])),

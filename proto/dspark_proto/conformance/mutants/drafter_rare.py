@@ -89,8 +89,7 @@ def _drop_after(kind: MessageType, max_frames: int) -> Filter:
 
 
 def _echo_pong(peer: FilteredPeer, frame: Frame[Pong]) -> None:
-    pong = frame.message
-    peer.inject.append(bytes(encode_frame(pong)))
+    peer.inject.append(bytes(encode_frame(frame.message)))
 
 
 def _reuse_first_support(peer: FilteredPeer, message: Open) -> dict[str, Any]:

@@ -15,16 +15,15 @@ from ...bodies import describe, tokens_shape
 from ...checksums import body_checksum
 from ...errors import ProtocolError
 from ...frame import Frame, body_views, decode_control, encode_frame
-from ...hello import Accept, Hello, Reject
-from ...messages import Context, Open, Reset, Row, Step
+from ...hello import Accept
+from ...messages import Context, Reset, Step
 from ...prefix import read_prefix
 from ...registry import BodyKind, WireVersion
-from ..facts import drafter_parameters, reference_facts
+from ..facts import reference_facts
 from ..filters import (
     FilteredPeer,
     drop_if,
     edit_fields,
-    edit_step_items,
     filtered_drafter,
     filtered_verifier,
     on_message,
@@ -106,51 +105,21 @@ _verifier = partial(filtered_verifier, facts=_FACTS)
 
 
 _DRAFTERS: MutantTable = (
+    *tokens.common_drafters(_FACTS),
     ("row-bytes", "counts the token id as taps", _drafter(outgoing=edit_fields(Accept, _add_token_to_row_bytes))),
     ("any-version", "reads the final norm in any version", _drafter(tokens.override_versions(V2_2))),
-    (
-        "first-version",
-        "knows only the first version",
-        _drafter(edit_fields(Hello, lambda peer, message: {"wire_versions": message.wire_versions[:1]})),
-    ),
-    ("mute", "leaves its own value out of REJECT", _drafter(outgoing=set_fields(Reject, drafter_value=""))),
-    ("short-steps", "drops a STEP with over 32 new positions", _drafter(drop_if(Step, tokens.is_long))),
     ("two-bodies", "accepts at most two bodies in a STEP", _drafter(drop_if(Step, lambda step: len(step.bodies) > 2))),
     ("context-alone", "accepts a CONTEXT without TOKENS", _drafter(on_message(Context, _add_missing_tokens))),
     ("step-alone", "accepts a STEP without TOKENS", _drafter(on_message(Step, _add_missing_tokens))),
-    ("context-range", "accepts any id in CONTEXT", _drafter(tokens.skip_vocabulary_check(Context))),
-    ("step-range", "accepts any id in STEP", _drafter(tokens.skip_vocabulary_check(Step))),
-    ("adopts", "adopts the digest after rounds without drafts", _drafter(edit_step_items(tokens.forget_digest))),
-    ("forgets-drafts", "does not compare tokens with its drafts", _drafter(edit_step_items(tokens.forget_drafts))),
     ("retry-by-taps", "does not compare the tokens of a retry", _drafter(on_message(Step, _match_retry_by_taps))),
     ("trusts-tokens", "checks the first body only", _drafter(_repair_tokens_checksum)),
-    ("open-unscoped", "ignores the scope of OPEN", _drafter(edit_fields(Open, tokens.clear_scope))),
-    ("reset-unscoped", "ignores the scope of RESET", _drafter(edit_fields(Reset, tokens.clear_scope))),
-    ("holes", "sends a draft after a filler", partial(tokens.DraftAfterFiller, drafter_parameters(_FACTS))),
-    ("late-fillers", "chooses fillers by the draw", partial(tokens.FillersAfterSampling, drafter_parameters(_FACTS))),
 )
 
 _VERIFIERS: MutantTable = (
+    *tokens.common_verifiers(_FACTS),
     ("lists-2-1", "lists 2.1 with the final norm", _verifier(outgoing=tokens.override_versions(V2_1, V2_2))),
-    (
-        "falls-back",
-        "asks for 2.0 after a refusal",
-        _verifier(on_message(Reject, tokens.remember_rejection), edit_fields(Hello, tokens.fall_back_to_2_0)),
-    ),
     ("any-version", "accepts ACCEPT of 2.1", _verifier(set_fields(Accept, wire_version=V2_2))),
-    (
-        "long-zeros",
-        "loses the tokens of long rounds",
-        _verifier(outgoing=tokens.zero_token_ids(lambda peer, item: item.tap_rows > 5)),
-    ),
-    (
-        "gap",
-        "loses the tokens of a second round without drafts",
-        _verifier(outgoing=tokens.zero_token_ids(tokens.follows_two_unused_replies)),
-    ),
     ("reset-alone", "sends taps alone after RESET", _verifier(outgoing=_strip_tokens_after_reset)),
-    ("reset-unscoped", "names no scope in RESET", _verifier(outgoing=edit_fields(Reset, tokens.clear_scope))),
-    ("no-fillers", "refuses confidence 0", _verifier(on_message(Row, tokens.drop_reply_with_filler))),
 )
 
 

@@ -18,6 +18,7 @@ from typing import Any
 
 from ...bodies import describe
 from ...canonical import decode_canonical
+from ...facts_file import Facts
 from ...frame import Frame, encode_frame
 from ...hello import Accept, Hello, Reject
 from ...limits import NO_COMMIT
@@ -92,7 +93,7 @@ def _replace_tokens_with_taps(peer: FilteredPeer, frame: Frame) -> bytes | None:
     return _with_bodies(frame, [shape], [bytes(message.rows * terms.tap_row_bytes)])
 
 
-def skip_vocabulary_check(kind: type[Context | Step]) -> Filter:
+def _skip_vocabulary_check(kind: type[Context | Step]) -> Filter:
     """Return a filter that disables the range check of token ids for one message type."""
 
     def apply(peer: FilteredPeer, raw: bytes) -> list[bytes]:
@@ -105,7 +106,7 @@ def skip_vocabulary_check(kind: type[Context | Step]) -> Filter:
     return apply
 
 
-def forget_digest(peer: FilteredPeer, item: StepItem) -> dict[str, Any]:
+def _forget_digest(peer: FilteredPeer, item: StepItem) -> dict[str, Any]:
     """Forget the context's digest after a round without drafts, so that the verifier's digest is adopted."""
     slot = slot_of(peer, item.slot)
     if slot is not None and item.accepted_count == NO_COMMIT and item.tap_rows > len(slot.known_tokens):
@@ -113,7 +114,7 @@ def forget_digest(peer: FilteredPeer, item: StepItem) -> dict[str, Any]:
     return {}
 
 
-def forget_drafts(peer: FilteredPeer, item: StepItem) -> dict[str, Any]:
+def _forget_drafts(peer: FilteredPeer, item: StepItem) -> dict[str, Any]:
     """Forget the drafted tokens, so that the verifier's committed tokens are not compared with them."""
     slot = slot_of(peer, item.slot)
     if slot is not None and item.tap_rows:
@@ -127,7 +128,7 @@ def _match_retry_by_items(peer: FilteredPeer, frame: Frame[Step]) -> bytes:
     return first_step
 
 
-def clear_scope(peer: FilteredPeer, message: Open | Reset) -> dict[str, Any]:
+def _clear_scope(peer: FilteredPeer, message: Open | Reset) -> dict[str, Any]:
     """Zero the scope of an OPEN or RESET whose context starts at position 0."""
     return {"start_digest": bytes(8)} if message.context_start == 0 else {}
 
@@ -143,14 +144,14 @@ class _FullFillers(ReferenceDrafter):
         ]
 
 
-class DraftAfterFiller(ReferenceDrafter):
+class _DraftAfterFiller(ReferenceDrafter):
     """A drafter whose last row is always a real draft, even after a filler."""
 
     def _rows(self, item: StepItem, settings: Any) -> list[DraftedRow]:
         return [*super()._rows(item, settings)[:-1], self._row(item, settings, item.depth - 1)]
 
 
-class FillersAfterSampling(ReferenceDrafter):
+class _FillersAfterSampling(ReferenceDrafter):
     """A drafter that stops at the first sampled token other than the argmax. That biases its drafts."""
 
     def _rows(self, item: StepItem, settings: Any) -> list[DraftedRow]:
@@ -174,7 +175,7 @@ class _StaleKeyAfterIdle(ReferenceDrafter):
         return super()._uniform(replace(key, round=key.round - 1) if self._idled and key.round else key)
 
 
-def zero_token_ids(when: Callable[[FilteredPeer, StepItem], bool]) -> Filter:
+def _zero_token_ids(when: Callable[[FilteredPeer, StepItem], bool]) -> Filter:
     """Return a filter that zeroes the token ids of the STEP items for which `when` holds."""
 
     def edit(peer: FilteredPeer, frame: Frame[Step]) -> bytes | None:
@@ -189,7 +190,7 @@ def zero_token_ids(when: Callable[[FilteredPeer, StepItem], bool]) -> Filter:
     return on_message(Step, edit)
 
 
-def follows_two_unused_replies(peer: FilteredPeer, item: StepItem) -> bool:
+def _follows_two_unused_replies(peer: FilteredPeer, item: StepItem) -> bool:
     """Return whether this item and the one before it both follow a round whose reply was not used."""
     key = (item.slot, item.generation)
     was_unused = item.round > 1 and item.accepted_count == NO_COMMIT
@@ -198,12 +199,12 @@ def follows_two_unused_replies(peer: FilteredPeer, item: StepItem) -> bool:
     return bool(was_unused and previous_was_unused)
 
 
-def remember_rejection(peer: FilteredPeer, frame: Frame) -> None:
-    """Record that a REJECT has arrived, for `fall_back_to_2_0`."""
+def _remember_rejection(peer: FilteredPeer, frame: Frame) -> None:
+    """Record that a REJECT has arrived, for `_fall_back_to_2_0`."""
     peer.memory["refused"] = True
 
 
-def fall_back_to_2_0(peer: FilteredPeer, hello: Hello) -> dict[str, Any]:
+def _fall_back_to_2_0(peer: FilteredPeer, hello: Hello) -> dict[str, Any]:
     """Make the first HELLO after a REJECT offer only version 2.0."""
     return {"wire_versions": (V2_0,)} if peer.memory.pop("refused", False) else {}
 
@@ -213,7 +214,7 @@ def _grant_unlimited_credit(peer: FilteredPeer, frame: Frame[Accept]) -> list[by
     return [reencode(frame), bytes(encode_frame(credit_update))]
 
 
-def drop_reply_with_filler(peer: FilteredPeer, frame: Frame) -> list[bytes] | None:
+def _drop_reply_with_filler(peer: FilteredPeer, frame: Frame) -> list[bytes] | None:
     """Drop a ROW whose last draft has a confidence of 0. The confidence is the last four bytes of the records."""
     return [] if frame.bodies and not any(frame.bodies[0][-4:]) else None
 
@@ -222,7 +223,7 @@ _drafter = partial(filtered_drafter, facts=_FACTS)
 _verifier = partial(filtered_verifier, facts=_FACTS)
 
 
-def is_long(step: Step) -> bool:
+def _is_long(step: Step) -> bool:
     """Return whether any item of the STEP brings more than 32 new positions."""
     return any(item.tap_rows > 32 for item in step.items)
 
@@ -244,15 +245,56 @@ def _report_no_taps_as_incompatible(peer: FilteredPeer, reject: Reject) -> dict[
     return {"code": ErrorCode.INCOMPATIBLE} if reject.field.endswith(".tap_layers") else {}
 
 
+def common_drafters(facts: Facts) -> MutantTable:
+    """Return the drafters with the bugs that versions 2.1 and 2.2 have in common."""
+    drafter = partial(filtered_drafter, facts=facts)
+    return (
+        ("mute", "leaves its own value out of REJECT", drafter(outgoing=set_fields(Reject, drafter_value=""))),
+        (
+            "first-version",
+            "knows only the first version",
+            drafter(edit_fields(Hello, lambda peer, message: {"wire_versions": message.wire_versions[:1]})),
+        ),
+        ("short-steps", "drops a STEP with over 32 new positions", drafter(drop_if(Step, _is_long))),
+        ("context-range", "accepts any id in CONTEXT", drafter(_skip_vocabulary_check(Context))),
+        ("step-range", "accepts any id in STEP", drafter(_skip_vocabulary_check(Step))),
+        ("adopts", "adopts the digest after rounds without drafts", drafter(edit_step_items(_forget_digest))),
+        ("forgets-drafts", "does not compare tokens with its drafts", drafter(edit_step_items(_forget_drafts))),
+        ("open-unscoped", "ignores the scope of OPEN", drafter(edit_fields(Open, _clear_scope))),
+        ("reset-unscoped", "ignores the scope of RESET", drafter(edit_fields(Reset, _clear_scope))),
+        ("holes", "sends a draft after a filler", partial(_DraftAfterFiller, drafter_parameters(facts))),
+        ("late-fillers", "chooses fillers by the draw", partial(_FillersAfterSampling, drafter_parameters(facts))),
+    )
+
+
+def common_verifiers(facts: Facts) -> MutantTable:
+    """Return the verifiers with the bugs that versions 2.1 and 2.2 have in common."""
+    verifier = partial(filtered_verifier, facts=facts)
+    return (
+        (
+            "falls-back",
+            "asks for 2.0 after a refusal",
+            verifier(on_message(Reject, _remember_rejection), edit_fields(Hello, _fall_back_to_2_0)),
+        ),
+        (
+            "long-zeros",
+            "loses the tokens of long rounds",
+            verifier(outgoing=_zero_token_ids(lambda peer, item: item.tap_rows > 5)),
+        ),
+        (
+            "gap",
+            "loses the tokens of a second round without drafts",
+            verifier(outgoing=_zero_token_ids(_follows_two_unused_replies)),
+        ),
+        ("reset-unscoped", "names no scope in RESET", verifier(outgoing=edit_fields(Reset, _clear_scope))),
+        ("no-fillers", "refuses confidence 0", verifier(on_message(Row, _drop_reply_with_filler))),
+    )
+
+
 _DRAFTERS: MutantTable = (
+    *common_drafters(_FACTS),
     ("row-bytes", "counts a token id as taps", _drafter(outgoing=set_fields(Accept, tap_row_bytes=4))),
     ("any-version", "drafts without taps in any version", _drafter(override_versions(V2_1))),
-    ("mute", "leaves its own value out of REJECT", _drafter(outgoing=set_fields(Reject, drafter_value=""))),
-    (
-        "first-version",
-        "knows only the first version",
-        _drafter(edit_fields(Hello, lambda peer, message: {"wire_versions": message.wire_versions[:1]})),
-    ),
     (
         "any-taps",
         "accepts a verifier with taps",
@@ -263,20 +305,11 @@ _DRAFTERS: MutantTable = (
         "accepts any width without layers",
         _drafter(_repair_tap_fields(lambda layers, dtype, width: width and not layers)),
     ),
-    ("short-steps", "drops a STEP with over 32 new positions", _drafter(drop_if(Step, is_long))),
     ("one-body", "accepts only one body in a STEP", _drafter(drop_if(Step, lambda step: len(step.bodies) > 1))),
     ("context-kind", "treats TAPS of CONTEXT as token ids", _drafter(on_message(Context, _relabel_as_tokens))),
     ("step-kind", "treats TAPS of STEP as token ids", _drafter(on_message(Step, _relabel_as_tokens))),
-    ("context-range", "accepts any id in CONTEXT", _drafter(skip_vocabulary_check(Context))),
-    ("step-range", "accepts any id in STEP", _drafter(skip_vocabulary_check(Step))),
-    ("adopts", "adopts the digest after rounds without drafts", _drafter(edit_step_items(forget_digest))),
-    ("forgets-drafts", "does not compare tokens with its drafts", _drafter(edit_step_items(forget_drafts))),
     ("retry-by-fields", "does not compare the tokens of a retry", _drafter(on_message(Step, _match_retry_by_items))),
-    ("open-unscoped", "ignores the scope of OPEN", _drafter(edit_fields(Open, clear_scope))),
-    ("reset-unscoped", "ignores the scope of RESET", _drafter(edit_fields(Reset, clear_scope))),
     ("full-fillers", "sends fillers of several entries", partial(_FullFillers, drafter_parameters(_FACTS))),
-    ("holes", "sends a draft after a filler", partial(DraftAfterFiller, drafter_parameters(_FACTS))),
-    ("late-fillers", "chooses fillers by the draw", partial(FillersAfterSampling, drafter_parameters(_FACTS))),
 )
 
 _DRAFTERS_WITH_TAPS: MutantTable = (
@@ -304,27 +337,11 @@ _DRAFTERS_WITH_TAPS: MutantTable = (
 )
 
 _VERIFIERS: MutantTable = (
+    *common_verifiers(_FACTS),
     ("lists-2-0", "lists 2.0 without taps", _verifier(outgoing=override_versions(V2_0, V2_1))),
-    (
-        "falls-back",
-        "asks for 2.0 after a refusal",
-        _verifier(on_message(Reject, remember_rejection), edit_fields(Hello, fall_back_to_2_0)),
-    ),
     ("any-row-bytes", "ignores tap row bytes", _verifier(set_fields(Accept, tap_row_bytes=0))),
     ("any-version", "accepts ACCEPT of 2.0", _verifier(set_fields(Accept, wire_version=V2_1))),
-    (
-        "long-zeros",
-        "loses the tokens of long rounds",
-        _verifier(outgoing=zero_token_ids(lambda peer, item: item.tap_rows > 5)),
-    ),
-    (
-        "gap",
-        "loses the tokens of a second round without drafts",
-        _verifier(outgoing=zero_token_ids(follows_two_unused_replies)),
-    ),
-    ("reset-unscoped", "names no scope in RESET", _verifier(outgoing=edit_fields(Reset, clear_scope))),
     ("free-credit", "needs no credit for token ids", _verifier(on_message(Accept, _grant_unlimited_credit))),
-    ("no-fillers", "refuses confidence 0", _verifier(on_message(Row, drop_reply_with_filler))),
 )
 
 

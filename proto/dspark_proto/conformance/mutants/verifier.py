@@ -22,7 +22,7 @@ from ...limits import NO_COMMIT, SLOT_NONE
 from ...messages import Completion, Drain, ErrorMessage, Open, Ping, Pong, Reset, Row, Step, StepItem
 from ...negotiation import accept_message, negotiate
 from ...prefix import Key
-from ...registry import Checksum, ErrorCode, MessageType, Scope, SupportPolicy
+from ...registry import ErrorCode, MessageType, Scope, SupportPolicy
 from ...rows import ReplyLayout
 from ...states import SlotState
 from .. import repairs
@@ -48,10 +48,10 @@ from ..filters import (
     set_fields,
     try_decode,
 )
-from ..forge import FLAGS_BYTE, MAJOR_BYTE, MINOR_BYTE, TYPE_BYTE, prefix_field, with_fields
+from ..forge import FLAGS_BYTE, MAJOR_BYTE, TYPE_BYTE, prefix_field, with_fields
 from ..record import Role
 from ..reference_verifier import ReferenceVerifier
-from . import verifier_rare, verifier_terms
+from . import frame_checks, verifier_rare, verifier_terms
 from .mutant import Mutant, MutantTable
 
 _SLOT_COUNT = 4
@@ -108,8 +108,7 @@ class _PatchedVerifier(ReferenceVerifier):
     def start(self, now_ns: int) -> list[bytes]:
         if self._bug == "generations":
             serial = self.connection._handshake.serial
-            new_verifier = ReferenceVerifier(verifier_parameters(reference_facts()))
-            self.connection = new_verifier.connection
+            self.connection = make_reference_verifier().connection
             self._sessions = []
             self.connection._handshake.serial = serial
         return super().start(now_ns)
@@ -197,12 +196,9 @@ def _make_overcommitting_verifier() -> FilteredPeer:
     return FilteredPeer(inner, set_fields(Accept, max_in_flight=4))
 
 
-def _remember_rows(peer: FilteredPeer, raw: bytes) -> list[bytes]:
+def _remember_row(peer: FilteredPeer, frame: Frame[Row]) -> None:
     """Store each ROW under its key."""
-    frame = try_decode(raw)
-    if frame is not None and isinstance(frame.message, Row):
-        peer.memory.setdefault(frame.prefix.key, []).append(frame)
-    return [raw]
+    peer.memory.setdefault(frame.prefix.key, []).append(frame)
 
 
 def _repair_completion(change: Callable[[FilteredPeer, Frame], dict[str, Any]]) -> Filter:
@@ -213,7 +209,7 @@ def _repair_completion(change: Callable[[FilteredPeer, Frame], dict[str, Any]]) 
         return reencode(frame, replace(frame.message, **changes)) if changes else None  # type: ignore[arg-type]
 
     def apply(peer: FilteredPeer, raw: bytes) -> list[bytes]:
-        _remember_rows(peer, raw)
+        on_message(Row, _remember_row)(peer, raw)
         return on_message(Completion, edit)(peer, raw)
 
     return apply
@@ -352,11 +348,8 @@ def _hide_failure(peer: FilteredPeer, completion: Completion) -> dict[str, Any]:
     return {"status": 0, "reply_checksum": b"\1" * 8} if completion.status else {}
 
 
-def _repair_accept(peer: FilteredPeer, raw: bytes) -> list[bytes]:
+def _repair_accept(peer: FilteredPeer, frame: Frame[Accept]) -> bytes | None:
     """Replace an ACCEPT with a correct one, unless it is stale, lowers a limit or chooses another checksum."""
-    frame = try_decode(raw)
-    if frame is None or not isinstance(frame.message, Accept):
-        return [raw]
     parameters = reference_facts().parameters(frame.message.epoch, step_deadline_ms=300)
     hello: Hello = peer.memory["hello"]
     correct = accept_message(parameters, hello, negotiate(parameters, hello))
@@ -366,7 +359,7 @@ def _repair_accept(peer: FilteredPeer, raw: bytes) -> list[bytes]:
         for name in ("max_slots", "max_depth", "max_support", "max_in_flight")
     )
     keep = is_stale or has_lower_limits or frame.message.checksum_kind is not correct.checksum_kind
-    return [raw] if keep else [reencode(frame, replace(correct, heartbeat_ms=min(frame.message.heartbeat_ms, 1000)))]
+    return None if keep else reencode(frame, replace(correct, heartbeat_ms=min(frame.message.heartbeat_ms, 1000)))
 
 
 def _remember_hello(peer: FilteredPeer, frame: Frame) -> None:
@@ -473,24 +466,8 @@ def _open_before_accept(peer: FilteredPeer, raw: bytes) -> list[bytes]:
 
 
 _INCOMING: FilterTable = (
-    ("no-prefix-crc", "does not compare the prefix crc", repairing(repairs.fix_prefix_crc)),
-    ("flags", "ignores flags", repairing(repairs.clear_flags)),
-    ("any-major", "does not compare the major version", repairing(repairs.fix_major_version)),
-    ("size", "ignores missing and trailing bytes", repairing(repairs.fix_frame_size)),
-    ("no-control-crc", "does not compare the control crc", repairing(repairs.fix_control_crc)),
-    ("padding", "does not look at padding", repairing(repairs.clear_padding)),
-    ("no-body-checksum", "does not compare body checksums", repairing(repairs.fix_body_checksums)),
-    (
-        "any-checksum-kind",
-        "accepts bodies under any checksum",
-        repairing(lambda frame: repairs.fix_body_checksums(frame, Checksum.XXH3_64)),
-    ),
+    *frame_checks.IN_BOTH_PEERS,
     ("clamps", "clamps fields into their ranges", repairing(repairs.clamp_fields)),
-    (
-        "refuses-minor",
-        "drops other minor versions",
-        lambda peer, frame: [] if repairs.has_valid_prefix(frame) and frame[MINOR_BYTE] else [frame],
-    ),
     ("by-slot", "matches replies by slot only", _match_by_slot),
     ("any-slot", "takes slots modulo their number", _wrap_slot),
     ("by-session", "accepts replies without a slot", _match_by_session),
@@ -607,7 +584,7 @@ def verifier_mutants() -> list[Mutant]:
         (
             "believing",
             "does not validate ACCEPT",
-            filtered_verifier(_repair_accept, on_message(Hello, _remember_hello)),
+            filtered_verifier(on_message(Accept, _repair_accept), on_message(Hello, _remember_hello)),
         ),
         ("no-nonce-0", "does not answer PING 0", filtered_verifier(drop_if(Ping, lambda ping: ping.nonce == 0))),
         ("any-row", "samples from rows that are no distribution", partial(_PatchedVerifier, "rows")),
@@ -619,8 +596,10 @@ def verifier_mutants() -> list[Mutant]:
         ("impatient", "sends a new round before the last is answered", partial(_PatchedVerifier, "impatient")),
         ("old-generations", "starts generations again after a reconnect", partial(_PatchedVerifier, "generations")),
     ]
-    incoming = [(name, bug, filtered_verifier(incoming=change)) for name, bug, change in _INCOMING]
-    outgoing = [(name, bug, filtered_verifier(outgoing=change)) for name, bug, change in _OUTGOING]
+    incoming_filters = (*_INCOMING, *verifier_terms.INCOMING, *verifier_rare.INCOMING)
+    outgoing_filters = (*_OUTGOING, *verifier_terms.OUTGOING, *verifier_rare.OUTGOING)
+    incoming = [(name, bug, filtered_verifier(incoming=change)) for name, bug, change in incoming_filters]
+    outgoing = [(name, bug, filtered_verifier(outgoing=change)) for name, bug, change in outgoing_filters]
     without_secret: MutantTable = (*incoming, *outgoing, *factories, *verifier_terms.MUTANTS, *verifier_rare.MUTANTS)
     mutants = [Mutant(f"verifier-{name}", Role.VERIFIER, bug, make) for name, bug, make in without_secret]
     with_secret = verifier_terms.MUTANTS_WITH_SECRET

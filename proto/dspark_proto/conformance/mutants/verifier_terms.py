@@ -25,10 +25,10 @@ from ..facts import REFERENCE_SECRET, reference_facts, verifier_parameters
 from ..filters import (
     Filter,
     FilteredPeer,
+    FilterTable,
     drop_if,
     edit_fields,
     edit_step_items,
-    filtered_verifier,
     make_reference_verifier,
     on_message,
     set_fields,
@@ -277,51 +277,29 @@ MUTANTS_WITH_SECRET: MutantTable = (
     ),
 )
 
-MUTANTS: MutantTable = (
-    (
-        "answers-anyway",
-        "answers a CHALLENGE without a secret",
-        filtered_verifier(incoming=on_message(Challenge, _answer_without_secret)),
-    ),
-    ("strips-seals", "ignores a proof in ACCEPT", filtered_verifier(incoming=set_fields(Accept, auth=b""))),
-    (
-        "any-version",
-        "does not compare the version of ACCEPT",
-        filtered_verifier(incoming=edit_fields(Accept, _repair_version)),
-    ),
-    (
-        "v1-capabilities",
-        "ignores capabilities in version 1",
-        filtered_verifier(incoming=edit_fields(Accept, _clear_v1_capabilities)),
-    ),
-    (
-        "v1-eager",
-        "asks for version 1 after any refusal",
-        filtered_verifier(incoming=edit_fields(Reject, _blame_version)),
-    ),
-    ("v1-for-ever", "stays with version 1", _Downgraded),
-    (
-        "v1-sampled",
-        "asks for sampled drafts in version 1",
-        filtered_verifier(outgoing=edit_fields(Open, _add_v1_temperature)),
-    ),
-    (
-        "v1-sizes",
-        "offers reply bytes of version 2 in version 1",
-        filtered_verifier(outgoing=edit_fields(Hello, _offer_v2_reply_size)),
-    ),
-    (
-        "miscounts",
-        "counts accepted drafts one too many after a while",
-        filtered_verifier(outgoing=edit_step_items(_overcount_accepted)),
-    ),
-    ("credit-falls", "accepts any total of credit", filtered_verifier(incoming=on_message(Pong, _lower_credit))),
-    ("bare-resets", "sends no context after RESET", filtered_verifier(outgoing=_drop_context_after_reset)),
-    ("small-buffer", "loses frames that arrive at once", partial(SmallBufferPeer, make_reference_verifier)),
+INCOMING: FilterTable = (
+    ("answers-anyway", "answers a CHALLENGE without a secret", on_message(Challenge, _answer_without_secret)),
+    ("strips-seals", "ignores a proof in ACCEPT", set_fields(Accept, auth=b"")),
+    ("any-version", "does not compare the version of ACCEPT", edit_fields(Accept, _repair_version)),
+    ("v1-capabilities", "ignores capabilities in version 1", edit_fields(Accept, _clear_v1_capabilities)),
+    ("v1-eager", "asks for version 1 after any refusal", edit_fields(Reject, _blame_version)),
+    ("credit-falls", "accepts any total of credit", on_message(Pong, _lower_credit)),
     (
         "dense-in-one",
         "accepts dense rows in one ROW only",
-        filtered_verifier(incoming=drop_if(Row, lambda row: _is_dense(row) and row.row_count < row.depth)),
+        drop_if(Row, lambda row: _is_dense(row) and row.row_count < row.depth),
     ),
-    ("dense-never", "asks for dense rows and takes none", filtered_verifier(incoming=drop_if(Row, _is_dense))),
+    ("dense-never", "asks for dense rows and takes none", drop_if(Row, _is_dense)),
+)
+
+OUTGOING: FilterTable = (
+    ("v1-sampled", "asks for sampled drafts in version 1", edit_fields(Open, _add_v1_temperature)),
+    ("v1-sizes", "offers reply bytes of version 2 in version 1", edit_fields(Hello, _offer_v2_reply_size)),
+    ("miscounts", "counts accepted drafts one too many after a while", edit_step_items(_overcount_accepted)),
+    ("bare-resets", "sends no context after RESET", _drop_context_after_reset),
+)
+
+MUTANTS: MutantTable = (
+    ("v1-for-ever", "stays with version 1", _Downgraded),
+    ("small-buffer", "loses frames that arrive at once", partial(SmallBufferPeer, make_reference_verifier)),
 )
