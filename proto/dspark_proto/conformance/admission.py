@@ -1,6 +1,6 @@
 """Checks that the harness and a drafter have the same shared secret, since every case would fail otherwise."""
 
-from contextlib import suppress
+from contextlib import closing, suppress
 from secrets import token_bytes
 
 from ..errors import RemoteProtocolError
@@ -20,18 +20,14 @@ def find_secret_refusal(drafter: Testee) -> ErrorCode | None:
 
     Any other fault is left to the cases. Raises `Unreachable`.
     """
-    link = drafter.connect()
     authentication = drafter.facts.authentication
-    try:
-        with suppress(CaseFailed, TimedOut, RemoteProtocolError):
-            harness = DrafterHarness(link, drafter.facts)
-            hello = harness.handshake.make_hello(auth=token_bytes(AUTH_NONCE_BYTES) if authentication else b"")
-            harness.wire.send(encode_frame(hello))
-            answer = harness.wire.next_frame("an answer to HELLO")[0].message
-            if authentication and isinstance(answer, Challenge):
-                answer = harness.handshake.send_hello(bytes(encode_frame(authentication.proven(hello, answer.nonce))))
-            if isinstance(answer, Reject) and answer.code in _AUTH_ERROR_CODES:
-                return answer.code
-    finally:
-        link.close()
+    with closing(drafter.connect()) as link, suppress(CaseFailed, TimedOut, RemoteProtocolError):
+        harness = DrafterHarness(link, drafter.facts)
+        hello = harness.handshake.make_hello(auth=token_bytes(AUTH_NONCE_BYTES) if authentication else b"")
+        harness.wire.send(encode_frame(hello))
+        answer = harness.wire.next_frame("an answer to HELLO")[0].message
+        if authentication and isinstance(answer, Challenge):
+            answer = harness.handshake.send_hello(bytes(encode_frame(authentication.proven(hello, answer.nonce))))
+        if isinstance(answer, Reject) and answer.code in _AUTH_ERROR_CODES:
+            return answer.code
     return None

@@ -586,6 +586,10 @@ class VerifierHarness(CaseHarness):
         """Answer a round with a valid reply, and require that the verifier commits it."""
         expect_outcome(self.try_reply(lambda reply: reply.frames), VerifierRoundOutcome.COMMITTED)
 
+    def run_valid_rounds(self, round_count: int) -> None:
+        for _ in range(round_count):
+            self.run_valid_round()
+
     def expect_pong(self, nonce: int) -> None:
         """Send a PING, and require its PONG. A testee that has abandoned the connection is reconnected first."""
         self.wire.send_message(Ping(self.drafter.epoch, nonce))

@@ -14,6 +14,7 @@ from ..bodies import describe
 from ..checksums import body_checksum, crc32c
 from ..frame import encode_frame
 from ..messages import Row
+from ..prefix import Key
 from ..registry import Representation
 from ..rows import ReplyLayout
 from .as_drafter import ValidReply
@@ -114,11 +115,20 @@ def encode_other_drafts(reply: ValidReply, token: int, vocab_size: int) -> tuple
 
 def encode_edited(reply: ValidReply, block: EditableReply) -> tuple[bytes, bytes]:
     """Encode the reply's ROW and COMPLETION around an edited block, with correct checksums."""
-    checksum_kind = reply.row.bodies[0].checksum_kind
-    bodies = [bytes(block.data[start : start + length]) for start, length in block.layout.spans(0, block.layout.depth)]
+    checksum = body_checksum(reply.row.bodies[0].checksum_kind, bytes(block.data))
+    return encode_rows(reply.row, reply.key, block.data, block.layout), reply.with_completion(reply_checksum=checksum)
+
+
+def encode_rows(row: Row, key: Key, data: bytes | bytearray, layout: ReplyLayout) -> bytes:
+    """Encode a ROW whose bodies are its rows of the block ``data``, with correct descriptors."""
+    bodies = [bytes(data[start : start + length]) for start, length in layout.spans(row.first_row, row.row_count)]
     descriptors = tuple(
-        describe(old.kind, old.dtype, old.rows, old.entries, body, checksum_kind)
-        for old, body in zip(reply.row.bodies, bodies, strict=True)
+        describe(old.kind, old.dtype, row.row_count, old.entries, body, old.checksum_kind)
+        for old, body in zip(row.bodies, bodies, strict=True)
     )
-    row = encode_frame(replace(reply.row, bodies=descriptors), reply.key, bodies)
-    return bytes(row), reply.with_completion(reply_checksum=body_checksum(checksum_kind, bytes(block.data)))
+    return bytes(encode_frame(replace(row, bodies=descriptors), key, bodies))
+
+
+def encode_row_by_row(row: Row, key: Key, data: bytes, layout: ReplyLayout) -> list[bytes]:
+    """Encode the block ``data`` as one ROW for each of its rows."""
+    return [encode_rows(replace(row, first_row=index, row_count=1), key, data, layout) for index in range(layout.depth)]

@@ -8,7 +8,6 @@ from collections.abc import Callable
 from copy import replace
 from typing import Any, cast
 
-from ..bodies import describe
 from ..checksums import body_checksum
 from ..errors import ProtocolError
 from ..facts_file import Facts
@@ -19,7 +18,7 @@ from ..prefix import Key
 from ..registry import ErrorCode, Representation
 from ..rows import ReplyLayout
 from ..states import SlotState
-from .blocks import EditableReply
+from .blocks import EditableReply, encode_rows
 from .facts import drafter_parameters, reference_facts, verifier_parameters
 from .forge import TYPE_BYTE
 from .reference_drafter import ReferenceDrafter
@@ -194,12 +193,7 @@ def edit_reply_bytes(edit: Callable[[bytearray, ReplyLayout], None]) -> Filter:
             block = bytearray(b"".join(bytes(body) for body in frame.bodies))
             edit(block, layout)
             peer.memory["block"] = block  # for the checksum in the COMPLETION that follows
-            parts = [bytes(block[start : start + length]) for start, length in layout.spans(0, layout.depth)]
-            descriptors = tuple(
-                describe(old.kind, old.dtype, old.rows, old.entries, part, old.checksum_kind)
-                for old, part in zip(message.bodies, parts, strict=True)
-            )
-            return [bytes(encode_frame(replace(message, bodies=descriptors), frame.prefix.key, parts))]
+            return [encode_rows(message, frame.prefix.key, block, layout)]
         if isinstance(message, Completion) and "block" in peer.memory:
             checksum_kind = peer.inner.connection.negotiated.checksum
             checksum = body_checksum(checksum_kind, bytes(peer.memory.pop("block")))

@@ -4,6 +4,7 @@ The clock is virtual even over real sockets (see `lockstep`). An unavailable tra
 """
 
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import closing
 from dataclasses import dataclass
 
 from ..facts_file import Facts
@@ -43,11 +44,8 @@ class Peer:
         applicable_cases = self.cases(cases, transport)
         if not applicable_cases:
             return []
-        testee = self.open(transport, self.facts)
-        try:
+        with closing(self.open(transport, self.facts)) as testee:
             return run(testee, applicable_cases, on_result, self.name)
-        finally:
-            testee.close()
 
 
 def reference_peers() -> tuple[Peer, ...]:

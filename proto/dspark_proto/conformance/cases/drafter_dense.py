@@ -15,7 +15,6 @@ from ...negotiation import hello_message
 from ...registry import Capability, ErrorCode, Lane, Representation, SupportPolicy
 from ..as_verifier.under_test import DrafterHarness
 from ..facts import allows_lane
-from ..judging import expect_same_bytes
 from ..record import CaseFamily, Role
 from ..verdicts import CaseFailed
 
@@ -51,11 +50,7 @@ def entry_for_every_token(harness: DrafterHarness) -> None:
 def retry_gets_same_bytes(harness: DrafterHarness) -> None:
     connect_dense(harness)
     harness.open_slot(support=SupportPolicy.DENSE)
-    item = harness.make.step_item()
-    harness.send_step(item)
-    first_reply = harness.expect_reply(item)
-    harness.wire.send(harness.make.step_frame(item))
-    expect_same_bytes(first_reply.frames, harness.expect_reply(item).frames)
+    harness.run_round_and_retry()
 
 
 @ROW.case(

@@ -160,16 +160,9 @@ def busy_slot_and_wrong_support(harness: DrafterHarness) -> None:
     _send_faulty_open_for_busy_slot(harness, E.SUPPORT_OUT_OF_RANGE, support=SupportPolicy.K256)
 
 
-def _open_two_slots(harness: DrafterHarness) -> None:
-    harness.connect()
-    harness.skip_unless(harness.negotiated.max_slots > 1, "two slots")
-    harness.open_slot(0)
-    harness.open_slot(1)
-
-
 @STP.case(42, "one slot twice drops the whole STEP", "REQ-STP-11", bug="a second item that is taken for a faulty one")
 def slot_twice(harness: DrafterHarness) -> None:
-    _open_two_slots(harness)
+    harness.connect_and_open_two_slots()
     items = [
         harness.make.step_item(slot, tap_rows=0, round=number).values() for slot, number in ((1, 1), (0, 1), (0, 2))
     ]
@@ -190,7 +183,7 @@ def round_zero(harness: DrafterHarness) -> None:
 
 @STP.case(44, "several items under a key", "REQ-STP-2", bug="a batch whose prefix is not looked at")
 def keyed_batch(harness: DrafterHarness) -> None:
-    _open_two_slots(harness)
+    harness.connect_and_open_two_slots()
     key = Key(0, harness.slots[0].generation, 1)
     harness.expect_error(
         E.BAD_FIELD, with_key(harness.make.step_frame(harness.make.step_item(0), harness.make.step_item(1)), key), key

@@ -13,7 +13,7 @@ from ...prefix import Key
 from ...registry import ErrorCode, WireVersion
 from ..as_verifier.under_test import DrafterHarness
 from ..forge import encode_token_ids, flip_bit
-from ..judging import expect_equal, expect_same_bytes
+from ..judging import expect_equal
 from ..record import WITH_FINAL_NORM, CaseFamily, Level, Role
 from ..verdicts import CaseFailed
 from . import drafter_tokens as shared
@@ -82,11 +82,7 @@ def context_token_out_of_range(harness: DrafterHarness) -> None:
 @FIN.case(12, "the same key with other tokens", "REQ-STP-8", bug="a retry that is known by its taps alone")
 def key_reused_with_other_tokens(harness: DrafterHarness) -> None:
     harness.connect_and_open()
-    item = harness.make.step_item()
-    frame = harness.send_step(item)
-    first_reply = harness.expect_reply(item)
-    harness.wire.send(frame)
-    expect_same_bytes(first_reply.frames, harness.expect_reply(item).frames)
+    item = harness.run_round_and_retry()
     other_token = (harness.make.token_at(harness.slots[0], item.tap_first) + 1) % harness.facts.compatibility.vocab_size
     expect_step_refused(harness, E.ROUND_KEY_REUSED, replace(item, token_ids=encode_token_ids([other_token])))
 
@@ -96,8 +92,7 @@ def damaged_tokens_body(harness: DrafterHarness) -> None:
     harness.connect_and_open()
     item = harness.make.step_item()
     frame = flip_bit(harness.make.step_frame(item), -64)  # TOKENS is the last body, and is padded to 64 bytes
-    harness.expect_error(E.BAD_BODY_CHECKSUM, frame, Key(0, item.generation, item.round))
-    harness.expect_slot_failed()
+    harness.expect_fails_slot(E.BAD_BODY_CHECKSUM, frame, Key(0, item.generation, item.round))
 
 
 for _number, _title, _requirement, _bug, _script in (

@@ -120,30 +120,24 @@ def _open_and_make_step(harness: DrafterHarness) -> tuple[bytes, Key]:
     return harness.make.step_frame(item), Key(item.slot, item.generation, item.round)
 
 
-def _expect_slot_fails(code: ErrorCode, frame: bytes, key: Key, harness: DrafterHarness) -> None:
-    """Require that the frame gets an ERROR under ``key``, and that its slot fails until RESET."""
-    harness.expect_error(code, frame, key)
-    harness.expect_slot_failed()
-
-
 @PFX.case(120, "STEP with damaged control", "REQ-CRC-2", bug="decoding control before its checksum")
 def step_with_damaged_control(harness: DrafterHarness) -> None:
     frame, key = _open_and_make_step(harness)
-    _expect_slot_fails(E.BAD_CONTROL_CRC, flip_bit(frame, PREFIX_BYTES + 3), key, harness)
+    harness.expect_fails_slot(E.BAD_CONTROL_CRC, flip_bit(frame, PREFIX_BYTES + 3), key)
 
 
 @PFX.case(121, "STEP with a damaged tap", "REQ-CRC-3", bug="a body that is used although damaged")
 def step_with_damaged_body(harness: DrafterHarness) -> None:
     frame, key = _open_and_make_step(harness)
     start = len(frame) - prefix_field(frame, "body_length")
-    _expect_slot_fails(E.BAD_BODY_CHECKSUM, flip_bit(frame, start + 1, 4), key, harness)
+    harness.expect_fails_slot(E.BAD_BODY_CHECKSUM, flip_bit(frame, start + 1, 4), key)
 
 
 @PFX.case(122, "CONTEXT with padding that is not zero", "REQ-FRM-3", bug="left-over memory in padding")
 def context_with_nonzero_padding(harness: DrafterHarness) -> None:
     tracked = harness.connect_and_open()
     frame = harness.make.context_frame(0, 1)
-    _expect_slot_fails(E.BAD_PADDING, flip_bit(frame, len(frame) - 1), Key(0, tracked.generation), harness)
+    harness.expect_fails_slot(E.BAD_PADDING, flip_bit(frame, len(frame) - 1), Key(0, tracked.generation))
 
 
 @PFX.case(123, "STEP with padding after control that is not zero", "REQ-FRM-3", bug="left-over memory in padding")
@@ -151,13 +145,13 @@ def step_with_nonzero_padding(harness: DrafterHarness) -> None:
     frame, key = _open_and_make_step(harness)
     end = PREFIX_BYTES + prefix_field(frame, "control_length")
     harness.skip_unless(aligned(end) > end, "a STEP with padding")
-    _expect_slot_fails(E.BAD_PADDING, flip_bit(frame, end), key, harness)
+    harness.expect_fails_slot(E.BAD_PADDING, flip_bit(frame, end), key)
 
 
 @PFX.case(124, "STEP that is one block too long", "REQ-FRM-1", bug="a frame length that is not recomputed")
 def step_too_long(harness: DrafterHarness) -> None:
     frame, key = _open_and_make_step(harness)
-    _expect_slot_fails(E.WRONG_SIZE, frame + bytes(64), key, harness)
+    harness.expect_fails_slot(E.WRONG_SIZE, frame + bytes(64), key)
 
 
 def _refuses_bad_descriptor(change: dict[str, Any], harness: DrafterHarness) -> None:
@@ -169,7 +163,7 @@ def _refuses_bad_descriptor(change: dict[str, Any], harness: DrafterHarness) -> 
     if descriptor == valid_descriptor:  # a body of token ids already has one int32 per row
         descriptor = replace(valid_descriptor, **{name: {"entries": 2, "dtype": Dtype.FP32}[name] for name in change})
     message = Context(tracked.session, tracked.context_end, 2, (descriptor,))
-    _expect_slot_fails(E.BAD_DESCRIPTOR, bytes(encode_frame(message, tracked.key, [taps])), tracked.key, harness)
+    harness.expect_fails_slot(E.BAD_DESCRIPTOR, bytes(encode_frame(message, tracked.key, [taps])), tracked.key)
 
 
 _DESCRIPTOR_CHANGES: tuple[tuple[int, str, dict[str, Any]], ...] = (
@@ -195,7 +189,7 @@ def other_checksum(harness: DrafterHarness) -> None:
     taps = harness.make.taps(1)
     descriptor = harness.make.describe_taps(taps, 1, other_kind)
     message = Context(tracked.session, tracked.context_end, 1, (descriptor,))
-    _expect_slot_fails(E.BAD_DESCRIPTOR, bytes(encode_frame(message, tracked.key, [taps])), tracked.key, harness)
+    harness.expect_fails_slot(E.BAD_DESCRIPTOR, bytes(encode_frame(message, tracked.key, [taps])), tracked.key)
 
 
 @PFX.case(130, "fewer bodies than descriptors", "REQ-FRM-4", bug="a body count that is not compared with control")
@@ -206,7 +200,7 @@ def missing_body(harness: DrafterHarness) -> None:
     first_body_bytes = aligned(len(harness.make.taps(1)))
     truncated_frame = patch_prefix(patch_prefix(frame, "body_count", 1), "body_length", first_body_bytes)
     truncated_frame = truncated_frame[: len(frame) - prefix_field(frame, "body_length") + first_body_bytes]
-    _expect_slot_fails(E.BAD_DESCRIPTOR, truncated_frame, Key(0, tracked.generation), harness)
+    harness.expect_fails_slot(E.BAD_DESCRIPTOR, truncated_frame, Key(0, tracked.generation))
 
 
 @CAN.case(200, "STEP in a longer encoding", "REQ-CAN-1", bug="a decoder that takes any msgpack")
@@ -214,7 +208,7 @@ def noncanonical_step(harness: DrafterHarness) -> None:
     frame, key = _open_and_make_step(harness)
     control = frame[PREFIX_BYTES : PREFIX_BYTES + prefix_field(frame, "control_length")]
     array16_header = b"\xdc\x00\x02"
-    _expect_slot_fails(E.NONCANONICAL, with_control(frame, array16_header + control[1:]), key, harness)
+    harness.expect_fails_slot(E.NONCANONICAL, with_control(frame, array16_header + control[1:]), key)
 
 
 @CAN.case(201, "control that is not msgpack", "REQ-CAN-1", bug="a decoder whose exceptions get out")

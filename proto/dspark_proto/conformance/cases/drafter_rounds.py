@@ -24,6 +24,7 @@ from ..forge import EMPTY_CONTROL, encode_unchecked, raw_frame
 from ..judging import expect_same_bytes
 from ..record import CaseFamily, Role
 from ..verdicts import CaseFailed
+from .drafter_tokens import expect_step_refused
 
 STP = CaseFamily("STP", Role.DRAFTER)
 ROW = CaseFamily("ROW", Role.DRAFTER)
@@ -56,11 +57,7 @@ def _refuses_changed_item(code: ErrorCode, change: _Change, harness: DrafterHarn
     """Require that a STEP with one wrong field gets an ERROR, and fails its slot."""
     harness.connect_and_open()
     item = harness.make.step_item()
-    bad_item = replace(item, **change(harness, item))
-    harness.expect_error(
-        code, harness.make.step_frame(bad_item), Key(bad_item.slot, bad_item.generation, bad_item.round)
-    )
-    harness.expect_slot_failed()
+    expect_step_refused(harness, code, replace(item, **change(harness, item)))
 
 
 # Invalid STEP items, as (number, title, requirement, error code, bug, changed fields).
@@ -158,8 +155,7 @@ def depth_zero(harness: DrafterHarness) -> None:
     values = item.values()
     values[7] = 0  # the depth
     message = Step((item,), (harness.make.describe_taps(item.taps, 1),))
-    harness.expect_error(E.BAD_FIELD, encode_unchecked(message, {0: [values]}, key, [item.taps]), key)
-    harness.expect_slot_failed()
+    harness.expect_fails_slot(E.BAD_FIELD, encode_unchecked(message, {0: [values]}, key, [item.taps]), key)
 
 
 @STP.case(21, "the identical STEP again gets the identical bytes", "REQ-STP-7", bug="a second draw under one key")
@@ -218,10 +214,7 @@ def _refuses_reused_key(change: _Change, harness: DrafterHarness) -> None:
     harness.skip_unless(item.depth > 1, "depth 2")
     harness.send_step(item)
     harness.expect_reply(item)
-    harness.expect_error(
-        E.ROUND_KEY_REUSED, harness.make.step_frame(replace(item, **change(harness, item))), harness.slots[0].key
-    )
-    harness.expect_slot_failed()
+    expect_step_refused(harness, E.ROUND_KEY_REUSED, replace(item, **change(harness, item)))
 
 
 for _number, _title, _change_item in _CHANGES_UNDER_SAME_KEY:
@@ -299,10 +292,7 @@ def batched_step(harness: DrafterHarness) -> None:
 
 @STP.case(35, "one faulty item of a STEP", "REQ-STP-2", bug="a fault that takes its neighbours along")
 def faulty_item(harness: DrafterHarness) -> None:
-    harness.connect()
-    harness.skip_unless(harness.negotiated.max_slots > 1, "two slots")
-    harness.open_slot(0)
-    harness.open_slot(1)
+    harness.connect_and_open_two_slots()
     good_item = harness.make.step_item(0)
     bad_item = harness.make.step_item(1, anchor_position=POSITION_MAX)
     harness.wire.send(harness.make.step_frame(bad_item, good_item))
@@ -323,8 +313,7 @@ def key_contradicts_item(harness: DrafterHarness) -> None:
     item = harness.make.step_item()
     message = Step((item,), (harness.make.describe_taps(item.taps, item.tap_rows),))
     wrong_key = Key(item.slot, item.generation, item.round + 1)
-    harness.expect_error(E.BAD_FIELD, encode_frame(message, wrong_key, [item.taps]), wrong_key)
-    harness.expect_slot_failed()
+    harness.expect_fails_slot(E.BAD_FIELD, encode_frame(message, wrong_key, [item.taps]), wrong_key)
 
 
 @STP.case(
@@ -358,8 +347,7 @@ def missing_taps_body(harness: DrafterHarness) -> None:
     harness.connect_and_open()
     item = harness.make.step_item()
     key = Key(item.slot, item.generation, item.round)
-    harness.expect_error(E.BAD_DESCRIPTOR, encode_frame(Step((item,), ()), key), key)
-    harness.expect_slot_failed()
+    harness.expect_fails_slot(E.BAD_DESCRIPTOR, encode_frame(Step((item,), ()), key), key)
 
 
 @STP.case(41, "target-only rounds in between", "REQ-CMT-3", bug="a drafter that counts rounds")
@@ -459,8 +447,7 @@ def conflicting_commit(harness: DrafterHarness) -> None:
     assert last_reply is not None
     position = last_reply.item.anchor_position + 1
     message = Commit(tracked.session, 0, 5, position, harness.make.digest(tracked, position))
-    harness.expect_error(E.COMMIT_MISMATCH, encode_frame(message, tracked.key), tracked.key)
-    harness.expect_slot_failed()
+    harness.expect_fails_slot(E.COMMIT_MISMATCH, encode_frame(message, tracked.key), tracked.key)
 
 
 _WRONG_COMMITS: tuple[tuple[int, str, str, ErrorCode, Callable[[Commit], dict[str, Any]]], ...] = (
@@ -504,8 +491,7 @@ for _number, _title, _requirement, _code, _change_commit in _WRONG_COMMITS:
 def commit_before_any_round(harness: DrafterHarness) -> None:
     tracked = harness.connect_and_open()
     message = Commit(tracked.session, 0, 1, tracked.context_end + 1, bytes(8))
-    harness.expect_error(E.COMMIT_MISMATCH, encode_frame(message, tracked.key), tracked.key)
-    harness.expect_slot_failed()
+    harness.expect_fails_slot(E.COMMIT_MISMATCH, encode_frame(message, tracked.key), tracked.key)
 
 
 @CMT.case(17, "COMMIT under the key of another round", "REQ-CMT-1", bug="a commit of the wrong round")
@@ -525,11 +511,7 @@ def _refuses_commit_in_step(code: ErrorCode, change: _Change, harness: DrafterHa
     harness.connect_and_open()
     harness.run_round(depth=min(4, harness.negotiated.max_depth))
     item = harness.make.step_item(accept=1)
-    bad_item = replace(item, **change(harness, item))
-    harness.expect_error(
-        code, harness.make.step_frame(bad_item), Key(bad_item.slot, bad_item.generation, bad_item.round)
-    )
-    harness.expect_slot_failed()
+    expect_step_refused(harness, code, replace(item, **change(harness, item)))
 
 
 _STEP_COMMITS: tuple[tuple[int, str, str, ErrorCode, _Change], ...] = (
@@ -567,9 +549,7 @@ def commit_repeated_in_step(harness: DrafterHarness) -> None:
     harness.send_commit(0, 1)
     harness.probe.expect_silence()
     harness.slots[0].reply = reply
-    item = harness.make.step_item(accept=1)
-    harness.expect_error(E.COMMIT_MISMATCH, harness.make.step_frame(item), Key(0, item.generation, item.round))
-    harness.expect_slot_failed()
+    expect_step_refused(harness, E.COMMIT_MISMATCH, harness.make.step_item(accept=1))
 
 
 @CMT.case(22, "a commit and an anchor further on", "REQ-CMT-3", bug="rounds without the drafter that are forbidden")

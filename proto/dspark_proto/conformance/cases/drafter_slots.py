@@ -22,6 +22,7 @@ from ..forge import EMPTY_CONTROL, encode_unchecked, field_index, raw_frame, spa
 from ..judging import expect_same_bytes
 from ..record import CaseFamily, Role
 from ..verdicts import CaseFailed
+from .drafter_tokens import expect_step_refused
 
 OPN = CaseFamily("OPN", Role.DRAFTER)
 CTX = CaseFamily("CTX", Role.DRAFTER)
@@ -159,8 +160,7 @@ def _refuses_misplaced_context(delta: int, harness: DrafterHarness) -> None:
     """Require an ERROR for a CONTEXT that starts ``delta`` positions away from the end of the slot's context."""
     tracked = harness.connect_and_open()
     frame = harness.make.context_frame(0, 1, first_position=tracked.context_end + delta)
-    harness.expect_error(E.CONTEXT_GAP, frame, Key(0, tracked.generation))
-    harness.expect_slot_failed()
+    harness.expect_fails_slot(E.CONTEXT_GAP, frame, Key(0, tracked.generation))
 
 
 CTX.add(
@@ -176,8 +176,7 @@ def credit_exceeded(harness: DrafterHarness) -> None:
     harness.connect(context_credit_rows=4)
     harness.open_slot(prompt_rows=0)
     frame = harness.make.context_frame(0, 5)
-    harness.expect_error(E.CREDIT_EXCEEDED, frame, Key(0, harness.slots[0].generation))
-    harness.expect_slot_failed()
+    harness.expect_fails_slot(E.CREDIT_EXCEEDED, frame, Key(0, harness.slots[0].generation))
 
 
 @CTX.case(
@@ -267,8 +266,7 @@ def context_without_rows(harness: DrafterHarness) -> None:
     tracked = harness.connect_and_open()
     message = Context(tracked.session, tracked.context_end, 1, ())
     key = Key(0, tracked.generation)
-    harness.expect_error(E.BAD_FIELD, encode_unchecked(message, {field_index(Context, "rows"): 0}, key), key)
-    harness.expect_slot_failed()
+    harness.expect_fails_slot(E.BAD_FIELD, encode_unchecked(message, {field_index(Context, "rows"): 0}, key), key)
 
 
 @CTX.case(12, "CONTEXT without TAPS", "REQ-BOD-1", bug="bodies that are not looked for")
@@ -305,9 +303,7 @@ def refusal_returns_credit(harness: DrafterHarness) -> None:
 def wrong_digest(harness: DrafterHarness) -> None:
     harness.connect_and_open()
     item = harness.make.step_item(tap_rows=0)
-    frame = harness.make.step_frame(replace(item, prefix_digest=b"\1" * 8))
-    harness.expect_error(E.DIGEST_MISMATCH, frame, Key(0, item.generation, item.round))
-    harness.expect_slot_failed()
+    expect_step_refused(harness, E.DIGEST_MISMATCH, replace(item, prefix_digest=b"\1" * 8))
 
 
 @CTX.case(
@@ -317,9 +313,7 @@ def wrong_digest_after_round(harness: DrafterHarness) -> None:
     harness.connect_and_open()
     harness.run_round()
     item = harness.make.step_item(accept=2)
-    frame = harness.make.step_frame(replace(item, prefix_digest=b"\1" * 8))
-    harness.expect_error(E.DIGEST_MISMATCH, frame, Key(0, item.generation, item.round))
-    harness.expect_slot_failed()
+    expect_step_refused(harness, E.DIGEST_MISMATCH, replace(item, prefix_digest=b"\1" * 8))
 
 
 @CTX.case(22, "an unknown history is adopted", "REQ-DIG-2", bug="refusing what cannot be known")
@@ -522,10 +516,7 @@ def generation_out_of_range(harness: DrafterHarness) -> None:
 
 @GEN.case(20, "OPEN frames of two slots do not mix", "REQ-ROL-1", bug="state that is kept once for all slots")
 def slots_are_independent(harness: DrafterHarness) -> None:
-    harness.connect()
-    harness.skip_unless(harness.negotiated.max_slots > 1, "two slots")
-    harness.open_slot(0)
-    harness.open_slot(1)
+    harness.connect_and_open_two_slots()
     harness.run_round(0)
     harness.reset_slot(1)
     harness.run_round(0, accept=3)

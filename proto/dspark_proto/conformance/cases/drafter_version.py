@@ -19,7 +19,7 @@ from ...negotiation import compatibility_for, hello_message
 from ...registry import ErrorCode, Lane, SupportPolicy, WireVersion
 from ..as_verifier.under_test import DrafterHarness
 from ..forge import patch_prefix
-from ..judging import expect_equal, expect_same_bytes
+from ..judging import expect_equal
 from ..record import CaseFamily, Role
 from ..verdicts import CaseFailed
 
@@ -110,11 +110,7 @@ def v1_rounds(harness: DrafterHarness) -> None:
 def retry_gets_same_bytes(harness: DrafterHarness) -> None:
     _connect_version_1(harness)
     harness.open_slot()
-    item = harness.make.step_item()
-    harness.send_step(item)
-    first_reply = harness.expect_reply(item)
-    harness.wire.send(harness.make.step_frame(item))
-    expect_same_bytes(first_reply.frames, harness.expect_reply(item).frames)
+    harness.run_round_and_retry()
 
 
 def _refuses_opens(code: ErrorCode, changes: tuple[dict[str, Any], ...], harness: DrafterHarness) -> None:

@@ -23,7 +23,7 @@ from ..as_drafter import VerifierHarness
 from ..forge import flip_bit
 from ..record import CaseFamily, Role
 from ..verdicts import CaseFailed, Unsupported
-from .verifier_hello import expect_no_session, refuses_changed_accept
+from .verifier_hello import expect_no_session_until_restart, refuses_changed_accept
 
 AUT = CaseFamily("AUT", Role.VERIFIER, tags=("secret",))
 AUT_WITHOUT_SECRET = CaseFamily("AUT", Role.VERIFIER)
@@ -89,9 +89,7 @@ def _refuses_forged_accept(
     """Require that a forged ACCEPT opens no session, and that a genuine drafter works afterwards."""
     pending = _run_until_accept(harness, challenged=challenged)
     harness.wire.send_message(forge_accept(pending))
-    expect_no_session(harness)
-    harness.drafter.restart()
-    harness.connect_and_run_round()
+    expect_no_session_until_restart(harness)
 
 
 @AUT.case(100, "both sides prove the secret, time and again", "REQ-AUT-4", bug="a proof that is right once only")
@@ -210,9 +208,7 @@ def proves_challenged_hello(harness: VerifierHarness) -> None:
 def retries_after_auth_failure(harness: VerifierHarness) -> None:
     pending = _run_until_accept(harness)
     harness.drafter.reject(pending.hello, E.AUTH_FAILED)
-    expect_no_session(harness)
-    harness.drafter.restart()
-    harness.connect_and_run_round()
+    expect_no_session_until_restart(harness)
 
 
 @AUT_WITHOUT_SECRET.case(

@@ -15,11 +15,12 @@ from ...buffers import Buffer
 from ...frame import encode_frame
 from ...messages import Drain, ErrorMessage, Reset
 from ...registry import ErrorCode, Scope
-from ..as_drafter import Tamper, ValidReply, VerifierHarness, VerifierRoundOutcome, expect_outcome
+from ..as_drafter import ValidReply, VerifierHarness, VerifierRoundOutcome, expect_outcome
 from ..blocks import encode_other_drafts
 from ..drafted_rows import one_hot
 from ..record import CaseFamily, Role
 from ..verdicts import CaseFailed
+from .verifier_reply import refuses_reply
 
 CMT = CaseFamily("CMT", Role.VERIFIER)
 E = ErrorCode
@@ -33,24 +34,19 @@ def _error_about(reply: ValidReply, code: ErrorCode, scope: Scope) -> Buffer:
     return encode_frame(ErrorMessage(code, scope, reply.item.session, "STEP"), reply.key)
 
 
-def _refuses_reply(tamper: Tamper, harness: VerifierHarness) -> None:
-    harness.connect_and_run_round()
-    harness.expect_refused(tamper)
-
-
 CMT.add(
     103,
     "all rows, then ERROR of scope ROUND",
     "REQ-CMT-5",
     "rows that are used although the round was given up",
-    partial(_refuses_reply, lambda reply: [reply.row_frame, _error_about(reply, E.CONTEXT_GAP, Scope.ROUND)]),
+    partial(refuses_reply, lambda reply: [reply.row_frame, _error_about(reply, E.CONTEXT_GAP, Scope.ROUND)]),
 )
 CMT.add(
     104,
     "a wrong reply, then the right one",
     "REQ-ERR-6",
     "a COMPLETION that is dropped where its round must be",
-    partial(_refuses_reply, lambda reply: [reply.row_frame, _wrong_completion(reply), *reply.frames]),
+    partial(refuses_reply, lambda reply: [reply.row_frame, _wrong_completion(reply), *reply.frames]),
 )
 
 
@@ -62,8 +58,7 @@ def reply_then_restart(harness: VerifierHarness) -> None:
     harness.wire.send(*reply.frames, encode_frame(ErrorMessage(E.HELLO_REQUIRED, Scope.CONNECTION, 0, "connection")))
     harness.drafter.await_hello()
     harness.drafter.connect()
-    for _ in range(4):
-        harness.run_valid_round()
+    harness.run_valid_rounds(4)
 
 
 @CMT.case(106, "a reply, and ERROR of scope SLOT right behind it", "REQ-CMT-5", bug="a commit in another generation")
@@ -72,8 +67,7 @@ def reply_then_slot_error(harness: VerifierHarness) -> None:
     reply = harness.build_reply(harness.await_step())
     harness.wire.send(*reply.frames, _error_about(reply, E.CONTEXT_GAP, Scope.SLOT))
     harness.await_lost_round(reply.item)
-    for _ in range(4):
-        harness.run_valid_round()
+    harness.run_valid_rounds(4)
 
 
 @CMT.case(

@@ -91,8 +91,7 @@ def credit_of_64_bits(harness: VerifierHarness) -> None:
     harness.wire.send_message(_credit_update(harness, 2**32))
     harness.run_valid_round()
     harness.wire.send_message(_credit_update(harness, 2**64 - 1))
-    for _ in range(14):
-        harness.run_valid_round()
+    harness.run_valid_rounds(14)
 
 
 @CTX.case(109, "taps of STEP need no credit", "REQ-CTX-4", bug="rounds that starve when the window is used up")
@@ -103,8 +102,7 @@ def step_needs_no_credit(harness: VerifierHarness) -> None:
     harness.drafter.restart()
     harness.drafter.grants_credit = False
     harness.drafter.connect(context_credit_rows=prompt_rows + 8)
-    for _ in range(8):
-        harness.run_valid_round()
+    harness.run_valid_rounds(8)
 
 
 @CTX.case(110, "credit before ACCEPT is none", "REQ-LIF-1", bug="a grant from before the connection")

@@ -66,8 +66,7 @@ def _refuses_reply(tamper: Tamper, harness: VerifierHarness, *, may_disconnect: 
 @ROW.case(400, "dense rows are committed", "REQ-ROW-2", bug="a verifier that never uses what it asked for")
 def valid_dense_rows(harness: VerifierHarness) -> None:
     _connect_dense(harness)
-    for _ in range(6):
-        harness.run_valid_round()
+    harness.run_valid_rounds(6)
 
 
 @ROW.case(401, "dense rows in several ROWs", "REQ-ROW-10", bug="a reply that must be one frame")

@@ -61,8 +61,7 @@ def valid_hello(harness: VerifierHarness) -> None:
 def _keeps_within_capacities(changes: dict[str, Any], harness: VerifierHarness) -> None:
     """Accept with lower capacities. The harness fails a verifier that exceeds them."""
     harness.drafter.connect(**changes)
-    for _ in range(3):
-        harness.run_valid_round()
+    harness.run_valid_rounds(3)
 
 
 for _number, _title, _changes in (
@@ -95,8 +94,8 @@ def keeps_within_rounds_in_flight(harness: VerifierHarness) -> None:
     harness.run_valid_round()
 
 
-def expect_no_session(harness: VerifierHarness) -> None:
-    """Require that the verifier opens no session for 500 ms. It may send a new HELLO."""
+def expect_no_session_until_restart(harness: VerifierHarness) -> None:
+    """Require that the verifier opens no session for 500 ms, and works after a restart. It may send a new HELLO."""
     end_ns = harness.link.clock.now_ns() + 500 * NS_PER_MS
     while harness.link.clock.now_ns() < end_ns:
         raw = harness.link.receive(50)
@@ -107,6 +106,8 @@ def expect_no_session(harness: VerifierHarness) -> None:
             break
         if message_type not in (MessageType.ERROR, MessageType.PING):
             raise CaseFailed("no session", message_type.name, actual_frame=raw)
+    harness.drafter.restart()
+    harness.connect_and_run_round()
 
 
 def refuses_changed_accept(change: Callable[[Accept, Hello], dict[str, Any]], harness: VerifierHarness) -> None:
@@ -114,9 +115,7 @@ def refuses_changed_accept(change: Callable[[Accept, Hello], dict[str, Any]], ha
     hello = harness.drafter.current_hello()
     accept = harness.drafter.make_accept(hello)
     harness.wire.send_message(replace(accept, **change(accept, hello)))
-    expect_no_session(harness)
-    harness.drafter.restart()
-    harness.connect_and_run_round()
+    expect_no_session_until_restart(harness)
 
 
 def _exceed_offer(capacity_name: str, accept: Accept, hello: Hello) -> dict[str, Any]:
@@ -214,9 +213,7 @@ def accept_out_of_range(harness: VerifierHarness) -> None:
 def retries_after_reject(harness: VerifierHarness) -> None:
     hello = harness.drafter.current_hello()
     harness.drafter.reject(hello, E.INCOMPATIBLE, "vocab_size", ("1", "2"))
-    expect_no_session(harness)
-    harness.drafter.restart()
-    harness.connect_and_run_round()
+    expect_no_session_until_restart(harness)
 
 
 @HEL.case(134, "REJECT of an older HELLO is dropped", "REQ-HEL-10", bug="an answer that is taken for another one's")
@@ -265,9 +262,7 @@ def repeats_unanswered_hello(harness: VerifierHarness) -> None:
 def reject_of_version(harness: VerifierHarness) -> None:
     hello = harness.drafter.current_hello()
     harness.drafter.reject(hello, E.BAD_VERSION, "HELLO.wire_versions")
-    expect_no_session(harness)
-    harness.drafter.restart()
-    harness.connect_and_run_round()
+    expect_no_session_until_restart(harness)
 
 
 @VER.case(101, "ACCEPT of version 3", "REQ-HEL-4", bug="a silent upgrade")

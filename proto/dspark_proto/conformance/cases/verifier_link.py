@@ -40,8 +40,7 @@ E = ErrorCode
 @STP.case(100, "a long run keeps every rule", "REQ-STP-4", bug="rounds that drift from the context")
 def long_run(harness: VerifierHarness) -> None:
     harness.drafter.connect()
-    for _ in range(60):
-        harness.run_valid_round()
+    harness.run_valid_rounds(60)
 
 
 @STP.case(101, "one unresolved round for each slot", "REQ-STP-3", bug="a second STEP before the first is resolved")
@@ -105,8 +104,7 @@ def lower_credit_is_ignored(harness: VerifierHarness) -> None:
     harness.drafter.receive_until_quiet(quiet_ms=100)
     harness.credit.grant()
     harness.wire.send_message(Pong(harness.drafter.epoch, nonce=0, load_permille=0, credit_limit=1))
-    for _ in range(12):
-        harness.run_valid_round()
+    harness.run_valid_rounds(12)
 
 
 @CTX.case(

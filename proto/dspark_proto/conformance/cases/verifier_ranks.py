@@ -25,8 +25,7 @@ _ROUNDS = 24
 def _run_rounds(harness: VerifierHarness) -> list[StepItem]:
     """Run enough rounds for some requests to end, and return all STEP items of the connection."""
     harness.drafter.connect()
-    for _ in range(_ROUNDS):
-        harness.run_valid_round()
+    harness.run_valid_rounds(_ROUNDS)
     steps = [frame.message for frame in harness.drafter.received_frames if isinstance(frame.message, Step)]
     return [item for step in steps for item in step.items]
 

@@ -21,7 +21,7 @@ from ...messages import Row
 from ...prefix import Key
 from ...registry import Checksum, ErrorCode
 from ..as_drafter import Tamper, ValidReply, VerifierHarness
-from ..blocks import EditableReply, editable_copy, encode_edited, layout_of
+from ..blocks import EditableReply, editable_copy, encode_edited, encode_row_by_row, layout_of
 from ..drafted_rows import TOTAL
 from ..forge import PREFIX_BYTES, encode_unchecked, field_index, flip_bit, patch_prefix, prefix_field, with_fields
 from ..record import CaseFamily, Role
@@ -192,7 +192,7 @@ def _accepts_reply(tamper: Tamper, harness: VerifierHarness) -> None:
     harness.run_valid_round()
 
 
-def _refuses_reply(tamper: Tamper, harness: VerifierHarness) -> None:
+def refuses_reply(tamper: Tamper, harness: VerifierHarness) -> None:
     harness.connect_and_run_round()
     harness.expect_refused(tamper)
 
@@ -200,24 +200,13 @@ def _refuses_reply(tamper: Tamper, harness: VerifierHarness) -> None:
 @ROW.case(300, "a right reply is committed", "REQ-CMP-3", bug="a verifier that never uses its drafter")
 def valid_replies(harness: VerifierHarness) -> None:
     harness.drafter.connect()
-    for _ in range(8):
-        harness.run_valid_round()
+    harness.run_valid_rounds(8)
 
 
 def split_into_rows(reply: ValidReply) -> list[bytes]:
     """Split a reply's ROW frame into one frame per row."""
     layout = layout_of(reply.row, reply.row.bodies[-1].entries)
-    data = b"".join(reply.bodies)
-    frames = []
-    for index in range(layout.depth):
-        bodies = [data[start : start + length] for start, length in layout.spans(index, 1)]
-        descriptors = tuple(
-            describe(old.kind, old.dtype, 1, old.entries, body, old.checksum_kind)
-            for old, body in zip(reply.row.bodies, bodies, strict=True)
-        )
-        row = replace(reply.row, first_row=index, row_count=1, bodies=descriptors)
-        frames.append(bytes(encode_frame(row, reply.key, bodies)))
-    return frames
+    return encode_row_by_row(reply.row, reply.key, b"".join(reply.bodies), layout)
 
 
 def with_second_row_twice(reply: ValidReply) -> Sequence[Buffer]:
@@ -242,17 +231,17 @@ def duplicate_second_row(harness: VerifierHarness) -> None:
 
 @ROW.case(304, "rows in another order", "REQ-ROW-5", bug="rows placed by arrival")
 def reversed_rows(harness: VerifierHarness) -> None:
-    _refuses_reply(lambda reply: [*reversed(split_into_rows(reply)), reply.completion_frame], harness)
+    refuses_reply(lambda reply: [*reversed(split_into_rows(reply)), reply.completion_frame], harness)
 
 
 @ROW.case(305, "a row missing", "REQ-ROW-5", bug="a hole filled with an older reply")
 def last_row_missing(harness: VerifierHarness) -> None:
-    _refuses_reply(lambda reply: [*split_into_rows(reply)[:-1], reply.completion_frame], harness)
+    refuses_reply(lambda reply: [*split_into_rows(reply)[:-1], reply.completion_frame], harness)
 
 
 @ROW.case(306, "the first row missing", "REQ-ROW-5", bug="a hole filled with an older reply")
 def first_row_missing(harness: VerifierHarness) -> None:
-    _refuses_reply(lambda reply: [*split_into_rows(reply)[1:], reply.completion_frame], harness)
+    refuses_reply(lambda reply: [*split_into_rows(reply)[1:], reply.completion_frame], harness)
 
 
 def _with_row_fields(changes: dict[str, Any], reply: ValidReply) -> Sequence[Buffer]:
@@ -270,7 +259,7 @@ for _number, _title, _requirement, _changes in (
         _title,
         _requirement,
         "sizes taken from the reply instead of the STEP",
-        partial(_refuses_reply, partial(_with_row_fields, _changes)),
+        partial(refuses_reply, partial(_with_row_fields, _changes)),
     )
 
 
@@ -284,12 +273,12 @@ def _with_unchecked_row_field(name: str, value: Any, reply: ValidReply) -> Seque
 
 @ROW.case(314, "an unknown representation", "REQ-VER-1", bug="an unknown id that falls through to a default")
 def unknown_representation(harness: VerifierHarness) -> None:
-    _refuses_reply(partial(_with_unchecked_row_field, "representation", 9), harness)
+    refuses_reply(partial(_with_unchecked_row_field, "representation", 9), harness)
 
 
 @ROW.case(315, "depth 0 in a ROW", "REQ-LIM-1", bug="a division by a count of the peer")
 def depth_zero(harness: VerifierHarness) -> None:
-    _refuses_reply(partial(_with_unchecked_row_field, "depth", 0), harness)
+    refuses_reply(partial(_with_unchecked_row_field, "depth", 0), harness)
 
 
 def _with_damaged_row_frame(tamper: Callable[[bytes], bytes], reply: ValidReply) -> Sequence[Buffer]:
@@ -332,7 +321,7 @@ for _number, _title, _requirement, _damage in _FRAME_DAMAGES:
         f"a ROW with {_title}",
         _requirement,
         "using bytes that were damaged on the way",
-        partial(_refuses_reply, partial(_with_damaged_row_frame, _damage)),
+        partial(refuses_reply, partial(_with_damaged_row_frame, _damage)),
     )
 
 
@@ -370,7 +359,7 @@ def other_checksum(harness: VerifierHarness) -> None:
 
 @ROW.case(331, "a descriptor of other entries", "REQ-BOD-1", bug="two sources for one size")
 def descriptor_with_wrong_entries(harness: VerifierHarness) -> None:
-    _refuses_reply(partial(_with_q_descriptor, {"entries": 1}), harness)
+    refuses_reply(partial(_with_q_descriptor, {"entries": 1}), harness)
 
 
 @ROW.case(332, "a ROW of another epoch is dropped", "REQ-EPO-1", bug="rows of another process")
@@ -385,7 +374,7 @@ def row_of_other_session(harness: VerifierHarness) -> None:
 
 @ROW.case(334, "a descriptor with another checksum", "REQ-CRC-3", bug="a body checksum that is not compared")
 def descriptor_with_wrong_checksum(harness: VerifierHarness) -> None:
-    _refuses_reply(partial(_with_q_descriptor, {"checksum": bytes(8)}), harness)
+    refuses_reply(partial(_with_q_descriptor, {"checksum": bytes(8)}), harness)
 
 
 def _with_completion_fields(changes: dict[str, Any], reply: ValidReply) -> Sequence[Buffer]:
@@ -407,22 +396,22 @@ for _number, _title, _requirement, _tamper in (
     (6, "reply bytes 4 too few", "REQ-CMP-1", partial(_with_field_offset, "reply_bytes", -4)),
     (7, "reply bytes 4 too many", "REQ-CMP-1", partial(_with_field_offset, "reply_bytes", 4)),
 ):
-    CMP.add(_number, _title, _requirement, _BUG_BELIEVED, partial(_refuses_reply, _tamper))
+    CMP.add(_number, _title, _requirement, _BUG_BELIEVED, partial(refuses_reply, _tamper))
 
 
 @CMP.case(8, "another reply checksum", "REQ-CMP-1", bug="a reply that changed on its way into staging")
 def wrong_reply_checksum(harness: VerifierHarness) -> None:
-    _refuses_reply(partial(_with_completion_fields, {"reply_checksum": bytes(8)}), harness)
+    refuses_reply(partial(_with_completion_fields, {"reply_checksum": bytes(8)}), harness)
 
 
 @CMP.case(9, "COMPLETION without rows", "REQ-CMP-1", bug="the rows of the round before")
 def completion_without_rows(harness: VerifierHarness) -> None:
-    _refuses_reply(lambda reply: [reply.completion_frame], harness)
+    refuses_reply(lambda reply: [reply.completion_frame], harness)
 
 
 @CMP.case(10, "COMPLETION before ROW", "REQ-CMP-1", bug="rows that are used before they are complete")
 def completion_before_row(harness: VerifierHarness) -> None:
-    _refuses_reply(lambda reply: [reply.completion_frame, reply.row_frame], harness)
+    refuses_reply(lambda reply: [reply.completion_frame, reply.row_frame], harness)
 
 
 @CMP.case(11, "COMPLETION twice", "REQ-GEN-2", bug="a round that is used twice")
@@ -457,7 +446,7 @@ def huge_draft_time(harness: VerifierHarness) -> None:
 
 @CMP.case(16, "damaged COMPLETION control", "REQ-CRC-2", bug="using bytes that were damaged on the way")
 def damaged_completion(harness: VerifierHarness) -> None:
-    _refuses_reply(lambda reply: [reply.row_frame, flip_bit(reply.completion_frame, 52)], harness)
+    refuses_reply(lambda reply: [reply.row_frame, flip_bit(reply.completion_frame, 52)], harness)
 
 
 @CMP.case(17, "COMPLETION under the key of another slot", "REQ-GEN-2", bug=_BUG_BELIEVED)
@@ -474,7 +463,7 @@ def completion_with_body(harness: VerifierHarness) -> None:
         completion = patch_prefix(patch_prefix(reply.completion_frame, "body_count", 1), "body_length", 64)
         return [reply.row_frame, completion + bytes(64)]
 
-    _refuses_reply(tamper, harness)
+    refuses_reply(tamper, harness)
 
 
 def _status_ends_generation(status: int, harness: VerifierHarness) -> None:

@@ -28,8 +28,7 @@ _GENERATION_ENDED = (VerifierRoundOutcome.NEW_GENERATION, VerifierRoundOutcome.C
 def _ignores_errors(make_errors: Tamper, harness: VerifierHarness) -> None:
     """Send the frames of ``make_errors``, and require that the valid reply after them is still used."""
     harness.drafter.connect()
-    for _ in range(3):
-        harness.run_valid_round()
+    harness.run_valid_rounds(3)
     harness.expect_committed(lambda reply: [*make_errors(reply), *reply.frames])
     harness.run_valid_round()
 

@@ -71,8 +71,7 @@ TOK.add(
 @TOK.case(104, "every STEP brings the committed tokens", "REQ-TOK-4", bug="a body that is not what was committed")
 def valid_rounds(harness: VerifierHarness) -> None:
     harness.drafter.connect()
-    for _ in range(16):
-        harness.run_valid_round()
+    harness.run_valid_rounds(16)
 
 
 def _with_damaged_row(reply: ValidReply) -> Sequence[Buffer]:
@@ -96,8 +95,7 @@ def _failed_completion(reply: ValidReply) -> Sequence[Buffer]:
 def after_reset(harness: VerifierHarness) -> None:
     harness.connect_and_run_round()
     harness.expect_slot_reset(_failed_completion)
-    for _ in range(3):
-        harness.run_valid_round()
+    harness.run_valid_rounds(3)
 
 
 @TOK.case(107, "token ids are paid for with credit", "REQ-CTX-4", bug="credit that counts bytes of taps")

@@ -35,8 +35,7 @@ def _expect_same_connection(harness: VerifierHarness, serial: int | None, expect
 
 def _stays_connected(accept: Accept, harness: VerifierHarness, extra_rounds: int) -> None:
     """Run valid rounds, and require that the verifier stays on the connection of ``accept``."""
-    for _ in range(1 + extra_rounds):
-        harness.run_valid_round()
+    harness.run_valid_rounds(1 + extra_rounds)
     _expect_same_connection(harness, accept.serial)
 
 
@@ -48,8 +47,7 @@ def repeated_hello_required(harness: VerifierHarness) -> None:
     harness.wire.send(*[error_frame] * 5)
     harness.drafter.await_hello()
     harness.drafter.connect()
-    for _ in range(3):
-        harness.run_valid_round()
+    harness.run_valid_rounds(3)
 
 
 @TRN.case(104, "replies between HELLO and ACCEPT", "REQ-LIF-1", bug="a reply for a verifier that has no connection")
@@ -58,8 +56,7 @@ def replies_before_accept(harness: VerifierHarness) -> None:
     old_reply = harness.build_reply(harness.await_step())
     harness.drafter.restart()
     harness.drafter.connect(frames_before_accept=lambda hello: old_reply.frames)
-    for _ in range(3):
-        harness.run_valid_round()
+    harness.run_valid_rounds(3)
 
 
 @TRN.case(105, "every frame comes twice", "REQ-LIF-1", bug="an ACCEPT that begins the connection again")

@@ -29,7 +29,7 @@ from ..drafted_rows import one_hot, pack
 from ..forge import EMPTY_CONTROL, raw_frame
 from ..record import CaseFamily, Role
 from ..verdicts import CaseFailed, TimedOut, Unsupported
-from .verifier_hello import expect_no_session
+from .verifier_hello import expect_no_session_until_restart
 
 VER = CaseFamily("VER", Role.VERIFIER)
 E = ErrorCode
@@ -77,8 +77,7 @@ def valid_v1_hello(harness: VerifierHarness) -> None:
 def v1_rounds(harness: VerifierHarness) -> None:
     _force_version_1(harness)
     harness.drafter.connect()
-    for _ in range(6):
-        harness.run_valid_round()
+    harness.run_valid_rounds(6)
     open_messages = [frame.message for frame in harness.drafter.received_frames if isinstance(frame.message, Open)]
     expected_fields = (Lane.GREEDY, 0, SupportPolicy.K1)
     for open_message in open_messages:
@@ -171,9 +170,7 @@ def _refuses_changed_v1_accept(change: Callable[[Accept, Hello], dict[str, Any]]
     hello = _force_version_1(harness)
     accept = harness.drafter.make_accept(hello)
     harness.wire.send_message(replace(accept, **change(accept, hello)), NO_KEY)
-    expect_no_session(harness)
-    harness.drafter.restart()
-    harness.connect_and_run_round()
+    expect_no_session_until_restart(harness)
 
 
 @VER.case(116, "ACCEPT of version 2 for a HELLO of version 1", "REQ-HEL-15", bug="a silent upgrade")

@@ -14,7 +14,6 @@ from functools import partial
 from itertools import chain
 from typing import Any
 
-from ...bodies import describe
 from ...buffers import aligned
 from ...frame import Frame, encode_frame
 from ...hello import Accept, Reject
@@ -23,7 +22,7 @@ from ...messages import Completion, ErrorMessage, Pong, Row, Stats, StepItem
 from ...prefix import Key
 from ...registry import Checksum, ErrorCode, MessageType, Scope
 from ...rows import ReplyLayout
-from ..blocks import EditableReply
+from ..blocks import EditableReply, encode_row_by_row
 from ..drafted_rows import one_hot, pack
 from ..facts import drafter_parameters, reference_facts
 from ..filters import (
@@ -101,17 +100,7 @@ def _split_reply_by_token(peer: FilteredPeer, frame: Frame[Row]) -> list[bytes] 
     if first_token % 2 or row.depth < 2:
         return None
     layout = ReplyLayout(row.depth, row.support, VOCAB_SIZE)
-    data = b"".join(bytes(body) for body in frame.bodies)
-    frames = []
-    for index in range(layout.depth):
-        parts = [data[start : start + length] for start, length in layout.spans(index, 1)]
-        descriptors = tuple(
-            describe(old.kind, old.dtype, 1, old.entries, part, old.checksum_kind)
-            for old, part in zip(row.bodies, parts, strict=True)
-        )
-        single_row = replace(row, first_row=index, row_count=1, bodies=descriptors)
-        frames.append(bytes(encode_frame(single_row, frame.prefix.key, parts)))
-    return frames
+    return encode_row_by_row(row, frame.prefix.key, b"".join(frame.bodies), layout)
 
 
 def _send_completion_first(peer: FilteredPeer, raw: bytes) -> list[bytes]:

@@ -184,9 +184,8 @@ def _repair_round(peer: FilteredPeer, item: StepItem) -> dict[str, Any]:
 
 def _replay_first_step(peer: FilteredPeer, frame: Frame[Step]) -> bytes | None:
     """Replace a STEP with the first STEP that had its key, so that it gets the cached reply whatever it asks for."""
-    step = frame.message
     first_step = peer.memory.setdefault(frame.prefix.key, reencode(frame))
-    return bytes(first_step) if len(step.items) == 1 else None
+    return bytes(first_step) if len(frame.message.items) == 1 else None
 
 
 def _repair_key(peer: FilteredPeer, frame: Frame[Step]) -> bytes | None:

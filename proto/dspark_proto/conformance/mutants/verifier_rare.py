@@ -140,11 +140,10 @@ def _accumulate_credit(peer: FilteredPeer, pong: Pong) -> dict[str, Any]:
 
 def _charge_step_taps(peer: FilteredPeer, frame: Frame[Step]) -> list[bytes] | None:
     """Charge credit for the hidden states in a STEP, which should be free, and drop the STEP if there is too little."""
-    step = frame.message
     connection = peer.inner.connection
     if peer.memory.get("serial") != connection._handshake.serial:
         peer.memory.update(serial=connection._handshake.serial, taps=0)
-    peer.memory["taps"] += sum(item.tap_rows for item in step.items)
+    peer.memory["taps"] += sum(item.tap_rows for item in frame.message.items)
     return [] if connection._credit.rows_sent + peer.memory["taps"] > connection._credit.limit else None
 
 
@@ -219,9 +218,8 @@ def _complete_on_error(peer: FilteredPeer, raw: bytes) -> list[bytes]:
 
 def _apply_stale_failure(peer: FilteredPeer, frame: Frame[Completion]) -> bytes | None:
     """End a slot's generation for a failed COMPLETION of another round than the current one."""
-    completion = frame.message
     item = _item_of_same_generation(peer, frame)
-    if not completion.status or item is None or item.round == frame.prefix.round:
+    if not frame.message.status or item is None or item.round == frame.prefix.round:
         return None
     return _encode_error(key_of_item(item), Scope.SLOT)
 
@@ -290,9 +288,8 @@ def _match_round_modulo_4(peer: FilteredPeer, raw: bytes) -> list[bytes]:
 
 def _apply_to_current_round(peer: FilteredPeer, frame: Frame[ErrorMessage]) -> bytes | None:
     """Redirect an ERROR of scope ROUND to its slot's current round, whichever round it names."""
-    error = frame.message
     item = _item_of_same_generation(peer, frame)
-    return reencode(frame, key=key_of_item(item)) if item is not None and error.scope is Scope.ROUND else None
+    return reencode(frame, key=key_of_item(item)) if item is not None and frame.message.scope is Scope.ROUND else None
 
 
 def _match_error_by_session(keyless: bool) -> Filter:
@@ -328,10 +325,9 @@ def _narrow_round_scope(peer: FilteredPeer, error: ErrorMessage) -> dict[str, An
 
 def _apply_to_all_rounds(peer: FilteredPeer, frame: Frame[ErrorMessage]) -> list[bytes] | None:
     """Copy an ERROR about one round to all rounds in flight."""
-    error = frame.message
     items_in_flight = rounds_in_flight(peer)
     item = items_in_flight.get(frame.prefix.slot)
-    if item is None or error.scope not in (Scope.SLOT, Scope.ROUND) or key_of_item(item) != frame.prefix.key:
+    if item is None or frame.message.scope not in (Scope.SLOT, Scope.ROUND) or key_of_item(item) != frame.prefix.key:
         return None
     return [reencode(frame, key=key_of_item(other_item)) for other_item in items_in_flight.values()]
 
@@ -404,9 +400,8 @@ class _PongsOnly(FilteredPeer):
 
 
 def _duplicate_hello(peer: FilteredPeer, frame: Frame[Step]) -> list[bytes] | None:
-    step = frame.message
     hello = peer.inner.connection._handshake.hello
-    if step.items[0].round != _LATE_ROUND or peer.memory.get("greeted"):
+    if frame.message.items[0].round != _LATE_ROUND or peer.memory.get("greeted"):
         return None
     peer.memory["greeted"] = True
     return [reencode(frame), bytes(encode_frame(replace(hello, epoch=hello.epoch + 1)))]

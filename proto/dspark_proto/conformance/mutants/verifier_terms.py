@@ -137,8 +137,7 @@ def _change_challenged_hello(peer: FilteredPeer, hello: Hello) -> dict[str, Any]
 
 
 def _remember_auth_failure(peer: FilteredPeer, frame: Frame[Reject]) -> None:
-    reject = frame.message
-    peer.memory["auth_failed"] = reject.code is ErrorCode.AUTH_FAILED
+    peer.memory["auth_failed"] = frame.message.code is ErrorCode.AUTH_FAILED
 
 
 def _drop_after_auth_failure(peer: FilteredPeer, frame: Frame) -> list[bytes] | None:
