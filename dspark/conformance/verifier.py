@@ -19,8 +19,9 @@ import numpy as np
 from dspark.sampling.row import RowError
 from dspark_proto import EMPTY_DIGEST, HelloParameters, Lane, ProposalReady, prefix_digest, spoken_versions
 from dspark_proto.buffers import Buffer
-from dspark_proto.conformance import Facts, InProcess, Peer, Role, reference_facts
-from dspark_proto.conformance.facts import REFERENCE_SECRET, VERIFIER_EPOCH
+from dspark_proto.conformance import Facts, InProcess, Peer, Role
+from dspark_proto.conformance.facts import VERIFIER_EPOCH
+from dspark_proto.conformance.selftest import REFERENCE_VARIANTS
 from dspark_proto.placement import Place
 from dspark_proto.transports import ClientTransport
 from dspark_spark.drafting.draft_link import DraftLink
@@ -292,12 +293,6 @@ class LinkTestee(InProcess):
 
 def verifier_peers() -> tuple[Peer, ...]:
     """Return the verifiers to test: plain, with a secret, without taps (hidden states), and with the final norm."""
-
-    variants = (
-        reference_facts(),
-        reference_facts(REFERENCE_SECRET),
-        reference_facts(reads_taps=False),
-        reference_facts(final_norm=True),
-    )
+    variants = [facts for role, facts in REFERENCE_VARIANTS if role is Role.VERIFIER]
     variants_with_timeout = [replace(facts, deadline_ms=HARNESS_TIMEOUT_MS) for facts in variants]
     return tuple(Peer("own verifier", Role.VERIFIER, facts, LinkTestee) for facts in variants_with_timeout)

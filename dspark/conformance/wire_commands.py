@@ -10,6 +10,7 @@ import shlex
 import signal
 import time
 from collections.abc import Callable
+from contextlib import closing
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
@@ -18,7 +19,6 @@ import typer
 from dspark.startup.settings.common import Json
 
 if TYPE_CHECKING:
-    from dspark_proto.capture.middle import Fault
     from dspark_proto.capture.records import Entry, TransportKind
     from dspark_proto.capture.replay import Report
     from dspark_proto.codec_pipe.runner import Judgement
@@ -121,7 +121,7 @@ def capture(
     except OSError as error:
         server.close()
         _exit_with_error(f"--output {error}", USAGE)
-    middle = FaultProxy(server, lambda: _connect(to), rules, seed, writer, _transport_kind(listen), _log_fault)
+    middle = FaultProxy(server, lambda: _connect(to), rules, seed, writer, _transport_kind(listen), typer.echo)
     try:
         _run_until_signal(middle.turn, seconds, f"middle ready {middle.endpoint}")
     finally:
@@ -227,11 +227,8 @@ def _replay(entries: list[Entry], to: str, timeout_ms: int, same_rows: bool) -> 
 
     if not to:
         return replay(entries, OwnDrafter(entries), timeout_ms, same_rows)
-    client = _connect(to)
-    try:
+    with closing(_connect(to)) as client:
         return replay(entries, LiveDrafter(client), timeout_ms, same_rows)
-    finally:
-        client.close()
 
 
 def _run_until_signal(step: Callable[[], None], seconds: float, ready_line: str) -> None:
@@ -242,10 +239,6 @@ def _run_until_signal(step: Callable[[], None], seconds: float, ready_line: str)
     deadline_s = time.monotonic() + seconds if seconds else float("inf")
     while not signals and time.monotonic() < deadline_s:
         step()
-
-
-def _log_fault(fault: Fault) -> None:
-    typer.echo(str(fault))
 
 
 def _report_text(report: Report, entries: list[Entry]) -> str:

@@ -13,6 +13,7 @@ A case gets a `VerifierHarness`, which is built in layers on the transport (`lin
 """
 
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 from copy import replace
 from dataclasses import dataclass
 from enum import Enum
@@ -296,22 +297,18 @@ class StandInDrafter:
         """Receive frames until only heartbeats have arrived for ``quiet_ms``."""
         clock = self.link.clock
         end_ns = clock.now_ns() + quiet_ms * NS_PER_MS
-        try:
+        with suppress(TimedOut):
             for _ in range(1000):
                 frame = self.receive_frame(max(0, end_ns - clock.now_ns()) // NS_PER_MS)
                 if not isinstance(frame.message, Ping | Pong):
                     end_ns = clock.now_ns() + quiet_ms * NS_PER_MS
-        except TimedOut:
-            return
 
     def receive_for(self, duration_ms: int) -> None:
         """Receive frames for ``duration_ms``, without answering any STEP."""
         end_ns = self.link.clock.now_ns() + duration_ms * NS_PER_MS
-        try:
+        with suppress(TimedOut):
             while (remaining_ms := (end_ns - self.link.clock.now_ns()) // NS_PER_MS) > 0:
                 self.receive_frame(remaining_ms)
-        except TimedOut:
-            return
 
     def received(self, kind: type[Message], since: int = 0) -> list[Frame]:
         """Return the frames of one type among `received_frames`, from the index ``since`` on."""

@@ -80,6 +80,14 @@ class EditableReply:
         """Return the raw float32 bits of an entry's q."""
         return int(_UINT32.unpack_from(self.data, self._entry_offset(self.layout.q_offset, row, column))[0])
 
+    def set_all_drafts(self, token: int) -> None:
+        """Make every row a one-hot draft of ``token``."""
+        packed = pack([one_hot(token)] * self.layout.depth, self.layout.support, self.vocab_size)
+        self.data[self.layout.ids_offset :] = packed.ids + packed.q
+        for row, entry_count in enumerate(packed.entries):
+            self.set_token(row, token)
+            self.set_entry_count(row, entry_count)
+
     def recompute_crcs(self) -> None:
         """Recompute each row's CRC, which covers the rest of its record, its ids and its q (REQ-ROW-3)."""
         for row in range(self.layout.depth):
@@ -103,12 +111,7 @@ def editable_copy(reply: ValidReply, vocab_size: int) -> EditableReply:
 def encode_other_drafts(reply: ValidReply, token: int, vocab_size: int) -> tuple[bytes, bytes]:
     """Encode a different valid reply to the same round, in which every draft is ``token``."""
     block = editable_copy(reply, vocab_size)
-    depth = reply.row.depth
-    packed = pack([one_hot(token)] * depth, reply.row.support, vocab_size)
-    block.data[block.layout.ids_offset :] = packed.ids + packed.q
-    for row in range(depth):
-        block.set_token(row, token)
-        block.set_entry_count(row, packed.entries[row])
+    block.set_all_drafts(token)
     block.recompute_crcs()
     return encode_edited(reply, block)
 

@@ -16,13 +16,12 @@ from ..forge import EMPTY_CONTROL, INVALID_MSGPACK, patch_prefix, raw_frame
 from ..judging import TrackedSlot
 from ..record import CaseFamily, Level, Role
 from ..verdicts import CaseFailed
+from .drafter_silence import SHORT_HEARTBEAT_MS, connect_and_run_round
 
 LIV = CaseFamily("LIV", Role.DRAFTER)
 TMO = CaseFamily("TMO", Role.DRAFTER)
 TRN = CaseFamily("TRN", Role.DRAFTER)
 E = ErrorCode
-SHORT_HEARTBEAT_MS = 5
-"""A drafter times out after 60 heartbeat intervals, which pass quickly at this value."""
 
 
 def _echoes_nonce(nonce: int, harness: DrafterHarness) -> None:
@@ -156,9 +155,7 @@ def malformed_error(harness: DrafterHarness) -> None:
 
 @TMO.case(1, "a verifier that is silent for 60 heartbeats loses its slots", "REQ-PNG-2", bug="leases of the dead")
 def long_silence_frees_slots(harness: DrafterHarness) -> None:
-    harness.connect(heartbeat_ms=harness.stretch_ms(SHORT_HEARTBEAT_MS))
-    harness.open_slot()
-    harness.run_round()
+    connect_and_run_round(harness, harness.stretch_ms(SHORT_HEARTBEAT_MS))
     harness.probe.stay_silent(heartbeats=90)
     harness.wire.send(encode_frame(Ping(harness.wire.epoch, 1)))
     answer = harness.wire.next_frame()[0].message
@@ -172,9 +169,7 @@ def long_silence_frees_slots(harness: DrafterHarness) -> None:
     2, "a verifier that is silent for 20 heartbeats keeps them", "REQ-PNG-2", bug="a verifier that is busy and punished"
 )
 def short_silence_keeps_slots(harness: DrafterHarness) -> None:
-    harness.connect(heartbeat_ms=harness.stretch_ms(SHORT_HEARTBEAT_MS) * 10)
-    harness.open_slot()
-    harness.run_round()
+    connect_and_run_round(harness, harness.stretch_ms(SHORT_HEARTBEAT_MS) * 10)
     harness.probe.stay_silent(heartbeats=20)
     harness.run_round()
 

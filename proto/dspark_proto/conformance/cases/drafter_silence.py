@@ -22,11 +22,12 @@ from ..verdicts import CaseFailed
 TMO = CaseFamily("TMO", Role.DRAFTER)
 E = ErrorCode
 SHORT_HEARTBEAT_MS = 5
+"""A drafter times out after 60 heartbeat intervals, which pass quickly at this value."""
 LONG_HEARTBEAT_MS = 50
 """The cases that wait close to 60 intervals use this longer interval, for precision."""
 
 
-def _connect_and_run_round(harness: DrafterHarness, heartbeat_ms: int) -> None:
+def connect_and_run_round(harness: DrafterHarness, heartbeat_ms: int) -> None:
     """Connect with this heartbeat interval, open a slot, and run one round."""
     harness.connect(heartbeat_ms=heartbeat_ms)
     harness.open_slot()
@@ -45,14 +46,14 @@ def _require_disconnected(harness: DrafterHarness) -> None:
     4, "50 heartbeats of silence are too few", "REQ-PNG-2", bug="a verifier that is busy and punished", tags=("slow",)
 )
 def survives_50_heartbeats(harness: DrafterHarness) -> None:
-    _connect_and_run_round(harness, harness.stretch_ms(LONG_HEARTBEAT_MS))
+    connect_and_run_round(harness, harness.stretch_ms(LONG_HEARTBEAT_MS))
     harness.probe.stay_silent(heartbeats=50)
     harness.run_round()
 
 
 @TMO.case(5, "66 heartbeats of silence are enough", "REQ-PNG-2", bug="leases of the dead", tags=("slow",))
 def times_out_after_66_heartbeats(harness: DrafterHarness) -> None:
-    _connect_and_run_round(harness, harness.stretch_ms(LONG_HEARTBEAT_MS))
+    connect_and_run_round(harness, harness.stretch_ms(LONG_HEARTBEAT_MS))
     harness.probe.stay_silent(heartbeats=66)
     _require_disconnected(harness)
 
@@ -60,7 +61,7 @@ def times_out_after_66_heartbeats(harness: DrafterHarness) -> None:
 @TMO.case(6, "junk is no life", "REQ-PNG-2", bug="a connection that noise keeps alive")
 def junk_does_not_restart_timer(harness: DrafterHarness) -> None:
     """Frames with an invalid prefix must not restart the timer."""
-    _connect_and_run_round(harness, harness.stretch_ms(SHORT_HEARTBEAT_MS))
+    connect_and_run_round(harness, harness.stretch_ms(SHORT_HEARTBEAT_MS))
     ping = bytes(encode_frame(Ping(harness.wire.epoch, 1)))
     for frame in (b"junk", patch_prefix(ping, "magic", b"HTTP"), flip_bit(ping, 30), patch_prefix(ping, "flags", 1)):
         harness.probe.stay_silent(heartbeats=25)
@@ -70,7 +71,7 @@ def junk_does_not_restart_timer(harness: DrafterHarness) -> None:
 
 def _stays_alive_on(make_frame: Callable[[DrafterHarness], bytes], harness: DrafterHarness) -> None:
     """Send only the frames of ``make_frame`` for 120 heartbeats, and require that the connection survives."""
-    _connect_and_run_round(harness, harness.stretch_ms(SHORT_HEARTBEAT_MS))
+    connect_and_run_round(harness, harness.stretch_ms(SHORT_HEARTBEAT_MS))
     for _ in range(4):
         harness.probe.stay_silent(heartbeats=30)
         harness.wire.send(make_frame(harness))
@@ -100,7 +101,7 @@ for _number, _title, _bug, _make_frame in (
 
 @TMO.case(10, "another verifier's frames are no life", "REQ-ROL-1", bug="one clock for all connections")
 def timer_per_connection(harness: DrafterHarness) -> None:
-    _connect_and_run_round(harness, harness.stretch_ms(SHORT_HEARTBEAT_MS))
+    connect_and_run_round(harness, harness.stretch_ms(SHORT_HEARTBEAT_MS))
     second_verifier = harness.open_second_connection()
     second_verifier.wire.epoch ^= 0xFF
     second_verifier.connect()
@@ -112,10 +113,10 @@ def timer_per_connection(harness: DrafterHarness) -> None:
 
 @TMO.case(11, "a silent verifier ends its own slots only", "REQ-ROL-1", bug="a clean-up that takes others along")
 def timeout_spares_other_connection(harness: DrafterHarness) -> None:
-    _connect_and_run_round(harness, harness.stretch_ms(SHORT_HEARTBEAT_MS))
+    connect_and_run_round(harness, harness.stretch_ms(SHORT_HEARTBEAT_MS))
     second_verifier = harness.open_second_connection()
     second_verifier.wire.epoch ^= 0xFF
-    _connect_and_run_round(second_verifier, harness.stretch_ms(SHORT_HEARTBEAT_MS) * 100)
+    connect_and_run_round(second_verifier, harness.stretch_ms(SHORT_HEARTBEAT_MS) * 100)
     harness.probe.stay_silent(heartbeats=100)
     _require_disconnected(harness)
     second_verifier.run_round(accept=2)
@@ -133,7 +134,7 @@ def timeout_spares_other_connection(harness: DrafterHarness) -> None:
     level=Level.SHOULD,
 )
 def hello_required_once(harness: DrafterHarness) -> None:
-    _connect_and_run_round(harness, harness.stretch_ms(SHORT_HEARTBEAT_MS))
+    connect_and_run_round(harness, harness.stretch_ms(SHORT_HEARTBEAT_MS))
     harness.probe.stay_silent(heartbeats=90)
     harness.wire.send(*[encode_frame(Ping(harness.wire.epoch, nonce)) for nonce in (1, 2, 3)])
     harness.receive_error(E.HELLO_REQUIRED, NO_KEY, Scope.CONNECTION)
@@ -149,7 +150,7 @@ def hello_required_once(harness: DrafterHarness) -> None:
     tags=("slow",),
 )
 def uses_negotiated_interval(harness: DrafterHarness) -> None:
-    _connect_and_run_round(harness, 600_000)
+    connect_and_run_round(harness, 600_000)
     harness.skip_unless(harness.negotiated.heartbeat_ms <= 10_000, "a heartbeat interval of its own")
     harness.wire.wait(
         harness.negotiated.heartbeat_ms * 60 + max(harness.negotiated.heartbeat_ms * 6, harness.facts.deadline_ms)
@@ -168,7 +169,7 @@ def timer_starts_at_accept(harness: DrafterHarness) -> None:
     15, "HELLO starts the clock again", "REQ-PNG-2", bug="a new connection with an old one's clock", tags=("slow",)
 )
 def hello_restarts_timer(harness: DrafterHarness) -> None:
-    _connect_and_run_round(harness, harness.stretch_ms(LONG_HEARTBEAT_MS))
+    connect_and_run_round(harness, harness.stretch_ms(LONG_HEARTBEAT_MS))
     harness.probe.stay_silent(heartbeats=40)
     harness.connect(heartbeat_ms=harness.stretch_ms(LONG_HEARTBEAT_MS))
     harness.probe.stay_silent(heartbeats=40)

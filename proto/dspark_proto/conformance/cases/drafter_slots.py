@@ -330,44 +330,38 @@ def unknown_digest_is_adopted(harness: DrafterHarness) -> None:
     harness.run_round(accept=1)
 
 
-_ENDING_MESSAGES: dict[str, type[Reset] | type[Cancel] | type[Close]] = {
-    "RESET": Reset,
-    "CANCEL": Cancel,
-    "CLOSE": Close,
-}
-
-
-def _drops_stale_ending(name: str, harness: DrafterHarness) -> None:
+def _drops_stale_ending(kind: type[Reset | Cancel | Close], harness: DrafterHarness) -> None:
     """Require that a RESET, CANCEL or CLOSE is dropped unless its generation is above the current one."""
     tracked = harness.connect_and_open()
     for generation in (0, tracked.generation - 1, tracked.generation):
-        message = _ENDING_MESSAGES[name](tracked.session, Cause.PREEMPTED)
+        message = kind(tracked.session, Cause.PREEMPTED)
         harness.expect_dropped(E.STALE_GENERATION, encode_frame(message, Key(0, generation)))
     harness.expect_slot_works()
 
 
-def _drops_ending_of_other_session(name: str, harness: DrafterHarness) -> None:
+def _drops_ending_of_other_session(kind: type[Reset | Cancel | Close], harness: DrafterHarness) -> None:
     """Check that only the session that owns a slot can end it."""
     harness.connect_and_open()
-    message = _ENDING_MESSAGES[name](1, Cause.PREEMPTED)
+    message = kind(1, Cause.PREEMPTED)
     harness.expect_dropped(E.WRONG_SESSION, encode_frame(message, Key(0, harness.make.new_generation())))
     harness.expect_slot_works()
 
 
-for _index, _name in enumerate(_ENDING_MESSAGES):
+_ENDING_MESSAGES: tuple[type[Reset | Cancel | Close], ...] = (Reset, Cancel, Close)
+for _index, _ending in enumerate(_ENDING_MESSAGES):
     GEN.add(
         1 + _index,
-        f"{_name} with a generation that is not new",
+        f"{_ending.NAME} with a generation that is not new",
         "REQ-GEN-2",
         "an old message that ends a new lease",
-        partial(_drops_stale_ending, _name),
+        partial(_drops_stale_ending, _ending),
     )
     GEN.add(
         4 + _index,
-        f"{_name} of another session",
+        f"{_ending.NAME} of another session",
         "REQ-ERR-2",
         "a session that ends another one's lease",
-        partial(_drops_ending_of_other_session, _name),
+        partial(_drops_ending_of_other_session, _ending),
     )
 
 

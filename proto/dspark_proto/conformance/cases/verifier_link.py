@@ -10,6 +10,7 @@ the case on any invalid frame. `harness.drafter` is the simulated drafter proces
 """
 
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from copy import replace
 from functools import partial
 
@@ -73,11 +74,9 @@ def slot_per_session(harness: VerifierHarness) -> None:
 def keeps_within_credit(harness: VerifierHarness) -> None:
     harness.drafter.grants_credit = False
     harness.drafter.connect(context_credit_rows=2)
-    try:
+    with suppress(TimedOut):
         for _ in range(20):
             harness.drafter.receive_frame(timeout_ms=100)
-    except TimedOut:
-        pass
     if harness.credit.rows_sent > 2:
         raise CaseFailed("at most 2 rows", f"{harness.credit.rows_sent} rows")
     for _ in range(3):
@@ -460,11 +459,9 @@ def ping_of_other_epoch(harness: VerifierHarness) -> None:
 
 def _answer_rounds(count: int, harness: VerifierHarness) -> None:
     """Answer up to ``count`` rounds, and stop when no more STEP comes."""
-    for _ in range(count):
-        try:
+    with suppress(TimedOut):
+        for _ in range(count):
             harness.answer(harness.await_step())
-        except TimedOut:
-            return
 
 
 @LIV.case(102, "after DRAIN no session is opened", "REQ-DRN-1", bug="sessions for a drafter that leaves")

@@ -20,7 +20,6 @@ from ...frame import encode_frame
 from ...hello import Accept, Hello
 from ...messages import Open
 from ...negotiation import hello_message
-from ...prefix import NO_KEY
 from ...registry import ErrorCode, Lane, Representation, SupportPolicy, WireVersion
 from ...rows import ReplyLayout
 from ..as_drafter import Tamper, ValidReply, VerifierHarness
@@ -29,7 +28,7 @@ from ..drafted_rows import one_hot, pack
 from ..forge import EMPTY_CONTROL, raw_frame
 from ..record import CaseFamily, Role
 from ..verdicts import CaseFailed, TimedOut, Unsupported
-from .verifier_hello import expect_no_session_until_restart
+from .verifier_hello import refuses_changed_accept
 
 VER = CaseFamily("VER", Role.VERIFIER)
 E = ErrorCode
@@ -167,10 +166,8 @@ for _number, _title, _requirement, _bug, _tamper in _INVALID_REPLIES:
 
 
 def _refuses_changed_v1_accept(change: Callable[[Accept, Hello], dict[str, Any]], harness: VerifierHarness) -> None:
-    hello = _force_version_1(harness)
-    accept = harness.drafter.make_accept(hello)
-    harness.wire.send_message(replace(accept, **change(accept, hello)), NO_KEY)
-    expect_no_session_until_restart(harness)
+    _force_version_1(harness)
+    refuses_changed_accept(change, harness)
 
 
 @VER.case(116, "ACCEPT of version 2 for a HELLO of version 1", "REQ-HEL-15", bug="a silent upgrade")

@@ -22,8 +22,7 @@ from ...messages import Completion, ErrorMessage, Pong, Row, Stats, StepItem
 from ...prefix import Key
 from ...registry import Checksum, ErrorCode, MessageType, Scope
 from ...rows import ReplyLayout
-from ..blocks import EditableReply, encode_row_by_row
-from ..drafted_rows import one_hot, pack
+from ..blocks import encode_row_by_row
 from ..facts import drafter_parameters, reference_facts
 from ..filters import (
     VOCAB_SIZE,
@@ -63,17 +62,7 @@ def _redraft_on_retry(peer: FilteredPeer, raw: bytes) -> list[bytes]:
     if frame.prefix.key not in answered_keys:
         answered_keys.add(frame.prefix.key)
         return [raw]
-    depth = frame.message.depth
-    support = frame.message.support
-    packed = pack([one_hot(500)] * depth, support, VOCAB_SIZE)
-
-    def redraw(block: EditableReply) -> None:
-        for row in range(depth):
-            block.set_token(row, packed.tokens[row])
-            block.set_entry_count(row, 1)
-        block.data[block.layout.ids_offset :] = packed.ids + packed.q
-
-    return edit_rows(redraw)(peer, raw)
+    return edit_rows(lambda block: block.set_all_drafts(500))(peer, raw)
 
 
 def _change_epoch_per_hello(peer: FilteredPeer, accept: Accept) -> dict[str, Any]:

@@ -270,15 +270,10 @@ def _repair_rows(clamp: bool) -> Filter:
         if bytes(data) == original_bytes:
             return [raw]
         peer.memory["block"] = data
-        return [repairs.fix_body_checksums(_encode_with_bodies(frame, data, layout))]
+        bodies = [bytes(data[start : start + length]) for start, length in layout.spans(0, layout.depth)]
+        return [repairs.fix_body_checksums(bytes(encode_frame(row, frame.prefix.key, bodies)))]
 
     return apply
-
-
-def _encode_with_bodies(frame: Frame, data: bytearray, layout: ReplyLayout) -> bytes:
-    """Encode a ROW with other bodies, without updating their descriptors."""
-    parts = [bytes(data[start : start + length]) for start, length in layout.spans(0, layout.depth)]
-    return bytes(encode_frame(frame.message, frame.prefix.key, parts))
 
 
 def _clamp_records(block: EditableReply) -> None:

@@ -162,11 +162,6 @@ def _clear_v1_capabilities(peer: FilteredPeer, accept: Accept) -> dict[str, Any]
     return {"capabilities": 0} if accept.wire_version == WireVersion.V1_0 else {}
 
 
-def _blame_version(peer: FilteredPeer, reject: Reject) -> dict[str, Any]:
-    """Turn every REJECT into BAD_VERSION, which makes the verifier fall back to version 1."""
-    return {"code": ErrorCode.BAD_VERSION}
-
-
 class _Downgraded(ReferenceVerifier):
     """A verifier that never tries version 2 again once it has fallen back to version 1."""
 
@@ -281,7 +276,8 @@ INCOMING: FilterTable = (
     ("strips-seals", "ignores a proof in ACCEPT", set_fields(Accept, auth=b"")),
     ("any-version", "does not compare the version of ACCEPT", edit_fields(Accept, _repair_version)),
     ("v1-capabilities", "ignores capabilities in version 1", edit_fields(Accept, _clear_v1_capabilities)),
-    ("v1-eager", "asks for version 1 after any refusal", edit_fields(Reject, _blame_version)),
+    # A REJECT with BAD_VERSION makes the verifier fall back to version 1.
+    ("v1-eager", "asks for version 1 after any refusal", set_fields(Reject, code=ErrorCode.BAD_VERSION)),
     ("credit-falls", "accepts any total of credit", on_message(Pong, _lower_credit)),
     (
         "dense-in-one",
