@@ -46,8 +46,8 @@ class ClusterChanges:
 
     @property
     def getting_new_drafter(self) -> list[ReplicaMatch]:
-        """The running verifiers that get another named drafter. Preflight decides if they must restart."""
-        unchanged = [match for match in self.matches if not match.differences and "tap_layers" in match.runner.engine]
+        """dspark's verifiers that get another named drafter. Preflight decides if they must restart."""
+        unchanged = [match for match in self.matches if not match.differences and match.replica.service.kind == SPARK]
         return [match for match in unchanged if self.list_new_drafters(match)]
 
     def list_new_drafters(self, match: ReplicaMatch) -> list[str]:

@@ -287,7 +287,7 @@ def status_text(status: dict[str, Any]) -> str:
             notes.append(f"as {name} sees its pool:\n{pool_table.render(replica['engine'])}")
         else:
             lines = [pool_view.describe_speedup(replica["engine"]), *pool_table.describe_prefills(replica["engine"])]
-            notes += [f"{name}: {line}" for line in lines if line]
+            notes += [f"{name}: {line}" for line in (*lines, replica["engine"].get("worker_error")) if line]
     header = ("ROLE", "HOST", "PID", "STATE", "RESTARTS", "ADDRESS")
     role_table = as_columns([header, *rows], str.ljust) if rows else ""
     return "\n\n".join(filter(None, [heading, role_table, _load_table(status["replicas"]), *notes]))

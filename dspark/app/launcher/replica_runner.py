@@ -120,7 +120,6 @@ class ReplicaRunner:
         self._first_advice: ReplicaKvAdvice | None = None
         self.started_for_drafters: list[str | None] = []
         """What `ClusterLayout.drafters` returned when the current process of this group was started."""
-        self._is_loading = False
 
     @property
     def roles(self) -> dict[str, str]:
@@ -230,18 +229,11 @@ class ReplicaRunner:
             await asyncio.wait([self._restart_task])
 
     async def write_workers(self) -> None:
-        """Write this group's workers file.
-
-        While the group loads, the file lists only workers with the drafter that the group is configured with. Any other
-        drafter may be missing or unfit. That would end a starting verifier, whereas a running verifier only reports it.
-        """
+        """Write this group's workers file."""
         group = self.replica
         pool_workers = [runner for runner in self._shared.runners if runner.replica.service.name in self.pools]
         listed_workers = [worker for worker in pool_workers if worker.is_listed]
         workers = {worker.address: worker.replica.service for worker in listed_workers}
-        if self._is_loading:
-            configured = [None, *self.started_for_drafters[:1]]
-            workers = {address: pool for address, pool in workers.items() if pool.option("--drafter") in configured}
         text = self.layout.workers_text(group, workers, self.started_for_drafters)
         await self._rank_0_link.call("write", path=self.layout.workers_file(group), text=text)
 
@@ -254,7 +246,6 @@ class ReplicaRunner:
         began_s = time.monotonic()
         if replica.service.is_group:
             self.started_for_drafters = self.layout.drafters(replica.service)
-            self._is_loading = True
             await self.write_workers()
         self._processes = [RoleProcess(role, shared.links[host], shared.log) for role, host in self.roles.items()]
         for role in self.roles:
@@ -265,9 +256,6 @@ class ReplicaRunner:
         await asyncio.gather(*starts)
         if replica.service.kind != LENDER:  # a lender has no port, and its group's readiness covers it
             await self._while_alive(self._become_ready())
-        if replica.service.is_group:
-            self._is_loading = False
-            await self.write_workers()
         self.state = "running"
         took_s = time.monotonic() - began_s
         hosts = ", ".join(replica.ranks)

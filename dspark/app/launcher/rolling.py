@@ -456,10 +456,12 @@ class SupervisedRollout:
 def _plan_for_new_drafters(shared: ClusterContext, changes: ClusterChanges, preflight: Preflight) -> None:
     """Mark a group for replacement if its new drafter reads other hidden states (*taps*) than the group keeps."""
     for match in changes.getting_new_drafter:
-        taps = match.runner.engine["tap_layers"]
-        if not all(preflight.can_take_drafter(match.replica, name, taps) for name in changes.list_new_drafters(match)):
+        taps = match.runner.engine.get("tap_layers")  # None while the group restarts
+        names = changes.list_new_drafters(match)
+        if taps is None or not all(preflight.can_take_drafter(match.replica, name, taps) for name in names):
             match.differences.append("drafter")
-            shared.say(f"plan: replace {match.runner.name} (its new drafter has other taps)")
+            reason = "it does not report its taps now" if taps is None else "its new drafter has other taps"
+            shared.say(f"plan: replace {match.runner.name} ({reason})")
             for outage in outages.describe_restarts(changes.cluster, [match]):
                 shared.say(f"warning: {outage}")
 
@@ -467,8 +469,10 @@ def _plan_for_new_drafters(shared: ClusterContext, changes: ClusterChanges, pref
 def _set_drafters_for_next_start(cluster: ClusterSpec, match: ReplicaMatch) -> None:
     """Make a group that kept running use its pools' new drafters at its next start. The old files may be gone then."""
     if match.runner.pools and not match.differences:
-        drafters = tuple(cluster.expected_drafters(match.replica.service))
-        match.runner.layout = replace(match.runner.layout, later_drafters=drafters)
+        # A group cannot start without its first drafter, so a new canary must not take that place.
+        old_first = match.runner.layout.drafters(match.runner.replica.service)[:1]
+        drafters = sorted(cluster.expected_drafters(match.replica.service), key=lambda name: name not in old_first)
+        match.runner.layout = replace(match.runner.layout, later_drafters=tuple(drafters))
 
 
 async def _release_unused(shared: ClusterContext, backend: LaunchBackend) -> None:

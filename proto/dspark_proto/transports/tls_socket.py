@@ -10,7 +10,7 @@ from typing import Any
 
 
 class IsolatedTlsSocket(ssl.SSLSocket):
-    """Set this as a context's `sslsocket_class`. The other ways to send and to receive call these methods."""
+    """Set this as a context's `sslsocket_class`. `sendall` and `recv` call these methods, but `write` does not."""
 
     def do_handshake(self, block: bool = False) -> None:
         try:

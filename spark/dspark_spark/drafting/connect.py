@@ -7,7 +7,7 @@ can take a request over, and so that a prefix cache hit still has its taps.
 
 import logging
 import math
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Container, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from copy import replace
 from pathlib import Path
@@ -24,7 +24,7 @@ from dspark_spark.drafting.choice.machines import DraftingMachine, LocalDrafter,
 from dspark_spark.drafting.client import DraftClient
 from dspark_spark.drafting.draft_link import DraftLink
 from dspark_spark.drafting.draft_pool import DraftPool
-from dspark_spark.drafting.member_maker import MemberMaker
+from dspark_spark.drafting.member_maker import MemberMaker, UnusableCheckpointError
 from dspark_spark.drafting.pool_members import PoolMember
 from dspark_spark.drafting.tap_store import BLOCK, TapStore
 from dspark_spark.drafting.workers_file import WorkerLine, WorkersWatch
@@ -95,6 +95,8 @@ def tap_positions(gib: float, drafter: ResolvedDrafter, slots: int) -> int:
 def open_links(maker: MemberMaker, workers: Sequence[str] | Path) -> tuple[DraftLink | DraftPool, WorkersWatch | None]:
     """Return a pool (or a link, for a single worker), and the workers file's watcher, which the caller starts.
 
+    A line with an unusable checkpoint is left out at the start, because a lost canary must not keep a verifier down.
+    Later edits may keep such a line, but an edit that adds one is refused as a whole.
     Raises UserError for a file, address, secret or key that cannot be used.
     """
     if not isinstance(workers, Path):
@@ -104,22 +106,28 @@ def open_links(maker: MemberMaker, workers: Sequence[str] | Path) -> tuple[Draft
     content = workers_file.read(path)
     option = f"--workers-file {path}:"
     with _errors_naming_option(option):
-        members = _members_by_line(maker, workers_file.parse(content, path), known={})
+        lines = workers_file.parse(content, path)
+        members, errors = _members_by_line(maker, lines, known={}, may_fail=lines)
         pool = DraftPool(list(members.values()))
+    for error in errors.values():
+        logger.warning("%s (this worker is left out)", error)
 
     def apply(new_lines: Sequence[WorkerLine]) -> None:
-        nonlocal members
+        nonlocal members, errors
         with _errors_naming_option(option):
-            new_members = _members_by_line(maker, new_lines, known=members)
+            new_members, new_errors = _members_by_line(maker, new_lines, known=members, may_fail=errors)
             pool.set_members(list(new_members.values()))
         members = new_members
-        logger.info("%s %d workers", option, len(new_lines))
+        errors = new_errors
+        report(None)
+        logger.info("%s %d workers", option, len(members))
 
     def report(trouble: str | None) -> None:
-        pool.trouble = trouble
+        pool.trouble = trouble or next(iter(errors.values()), None)
         if trouble is not None:
             logger.warning("%s (nothing was changed)", trouble)
 
+    report(None)
     return pool, WorkersWatch(path, content, apply, report)
 
 
@@ -156,13 +164,25 @@ def _make_members(maker: MemberMaker, addresses: Sequence[str]) -> list[PoolMemb
 
 
 def _members_by_line(
-    maker: MemberMaker, lines: Sequence[WorkerLine], known: Mapping[WorkerLine, PoolMember]
-) -> dict[WorkerLine, PoolMember]:
-    """Return a member for each line of a workers file, and make only those that are not `known`.
+    maker: MemberMaker,
+    lines: Sequence[WorkerLine],
+    known: Mapping[WorkerLine, PoolMember],
+    may_fail: Container[WorkerLine],
+) -> tuple[dict[WorkerLine, PoolMember], dict[WorkerLine, str]]:
+    """Return the members of a workers file, and the errors of the lines in `may_fail` whose checkpoints are unusable.
 
-    A known line is not checked again: its drafter may have been deleted, which must not block edits to the file.
+    A `known` line is not checked again: its drafter may have been deleted, which must not block edits to the file.
     """
-    return {line: known.get(line) or maker.make([line])[0] for line in lines}
+    members = {}
+    errors = {}
+    for line in lines:
+        try:
+            members[line] = known.get(line) or maker.make([line])[0]
+        except UnusableCheckpointError as error:
+            if line not in may_fail:
+                raise
+            errors[line] = str(error)
+    return members, errors
 
 
 def _link_or_pool(members: Sequence[PoolMember]) -> DraftLink | DraftPool:

@@ -22,7 +22,7 @@ from dspark.startup.drafter_inputs import guess_tap_streams
 from dspark.startup.speculative import ResolvedDrafter
 from dspark.targets.identity import tokenizer_hash
 from dspark.targets.outline import TargetOutline
-from dspark_proto import HelloParameters, spoken_versions
+from dspark_proto import Compatibility, HelloParameters, spoken_versions
 from dspark_proto.auth import Authentication
 from dspark_proto.limits import IN_FLIGHT_MIN
 from dspark_proto.transports import Security, TransportError
@@ -32,6 +32,10 @@ from dspark_proto.transports.opening import open_isolated_client
 from dspark_proto.transports.security import check_fits
 from dspark_spark.drafting.pool_members import PoolMember
 from dspark_spark.drafting.workers_file import WorkerLine
+
+
+class UnusableCheckpointError(UserError):
+    """A line of the workers file names a checkpoint that is missing, or does not fit this verifier."""
 
 
 @runtime_checkable
@@ -68,8 +72,9 @@ class MemberMaker(Struct, frozen=True):
 
     def _member(self, line: WorkerLine) -> PoolMember:
         in_process_drafter = self.own if line.address == IN_PROCESS else None
-        config = self.drafter.config if in_process_drafter else self._checked_config(line)
-        compatibility = config.compatibility(self.source, tokenizer_hash(self.tokenizer))
+        if not in_process_drafter:
+            self._check_transport(line)
+        config, compatibility = self._read_checkpoint(line)
         parameters = HelloParameters(
             compatibility,
             epoch=secrets.randbits(64),
@@ -89,13 +94,21 @@ class MemberMaker(Struct, frozen=True):
         location = config.location.as_posix()
         return PoolMember(line.address, parameters, self.deadline_ms, connect, location, self.source.name)
 
-    def _checked_config(self, line: WorkerLine) -> DrafterSpec:
-        """Return the configuration of the checkpoint that this worker serves. Errors name the offending line."""
+    def _check_transport(self, line: WorkerLine) -> None:
         try:
             check_fits(line.address, self.security)
-            return self.drafter.config if line.drafter is None else self._other_config(line.drafter)
-        except (TransportError, UserError) as error:
+        except TransportError as error:
             raise UserError(f"{line.where} {error}") from None
+
+    def _read_checkpoint(self, line: WorkerLine) -> tuple[DrafterSpec, Compatibility]:
+        """Return the configuration of the checkpoint that this worker serves, and how HELLO describes it."""
+        try:
+            config = self.drafter.config if line.drafter is None else self._other_config(line.drafter)
+            return config, config.compatibility(self.source, tokenizer_hash(self.tokenizer))
+        except UserError as error:
+            if line.drafter is None:
+                raise
+            raise UnusableCheckpointError(f"{line.where} {error}") from None
 
     def _other_config(self, directory: Path) -> DrafterSpec:
         """Read another checkpoint's config. Raises UserError unless it reads the same taps as `drafter`."""

@@ -1,6 +1,7 @@
 """The workers file: what a line means, what is wrong with one, and that an edit holds as a whole or not at all."""
 
 import json
+import re
 import shutil
 import threading
 from collections.abc import Sequence
@@ -240,12 +241,49 @@ def test_an_edit_reaches_the_pool_and_a_bad_one_is_shown(tiny_pair: TinyPair, tm
     pool.close()
 
 
-def test_a_checkpoint_with_other_taps_is_refused(tiny_pair: TinyPair, tmp_path: Path, other: Path) -> None:
+def test_a_checkpoint_with_other_taps_is_left_out(tiny_pair: TinyPair, tmp_path: Path, other: Path) -> None:
     config = other / "config.json"
     config.write_text(json.dumps({**json.loads(config.read_text()), "target_layer_ids": [0]}))
     path = tmp_path / "workers"
     path.write_text(f"tcp://127.0.0.1:9 {other}\n")
-    with pytest.raises(UserError, match=r"taps target layers \[0\].*start another verifier"):
+    pool = build_with(tiny_pair, path).engine.link
+    assert not pool.workers
+    assert re.search(r"taps target layers \[0\].*start another verifier", pool.last_error)
+    pool.close()
+
+
+@pytest.mark.parametrize("lost_file", ["config.json", "model.safetensors"])
+def test_a_checkpoint_that_is_lost_at_the_start_blocks_no_other_line(tiny_pair, tmp_path, other, lost_file):
+    (other / lost_file).rename(tmp_path / lost_file)
+    canary_line = f"tcp://127.0.0.1:8 {other}\n"
+    path = tmp_path / "workers"
+    path.write_text(f"{canary_line}tcp://127.0.0.1:9\n")
+    spark = build_with(tiny_pair, path)
+    pool = spark.engine.link
+
+    def edit(text):
+        path.write_text(text)
+        spark.watch.poll_once()
+        spark.watch.poll_once()
+        pool.pump()
+        return [status.address for status in pool.workers]
+
+    assert [status.address for status in pool.workers] == ["tcp://127.0.0.1:9"]
+    assert edit(f"{canary_line}tcp://127.0.0.1:10 /misspelt\n") == ["tcp://127.0.0.1:9"]
+    assert "/misspelt" in pool.trouble
+    assert edit(f"{canary_line}tcp://127.0.0.1:10\n") == ["tcp://127.0.0.1:10"]
+    assert str(other) in pool.trouble
+
+    (tmp_path / lost_file).rename(other / lost_file)
+    assert edit(canary_line) == ["tcp://127.0.0.1:8"]
+    assert pool.trouble is None
+    pool.close()
+
+
+def test_a_missing_certificate_still_ends_the_start(tiny_pair, tmp_path, other):
+    path = tmp_path / "workers"
+    path.write_text(f"tls+tcp://127.0.0.1:9 {other}\n")
+    with pytest.raises(UserError, match="TLS certificates"):
         build_with(tiny_pair, path)
 
 

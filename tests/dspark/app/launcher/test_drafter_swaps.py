@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 
 from dspark.app.commands.cluster import logs
-from dspark.app.launcher import membership
+from dspark.app.launcher import control, membership
 from dspark.errors import UserError
 from tests.dspark.app.launcher.conftest import PATIENT
 from tests.dspark.app.launcher.simulation import simulated
@@ -27,6 +27,7 @@ class Verifier:
         self.deleted = set()
         self.addresses = []
         self.error = None
+        self.left_out = []
         host._write = self._write
         host._start = partial(self._start, host._start)
         host._look = partial(self._look, host._look)
@@ -40,22 +41,29 @@ class Verifier:
     def lines(self):
         return [line.split() for line in self.files[self.host.group.values("--workers-file")[0]].splitlines()]
 
+    def _find_error(self, line):
+        for drafter in line[1:]:
+            if drafter in self.deleted:
+                return "--workers-file: it has no config.json"
+            if TAPS[drafter] != TAPS[self.drafter]:
+                return "--workers-file: it taps target layers [1, 3]"
+        return None
+
     def _read(self):
-        fits = all(TAPS[drafter] == TAPS[self.drafter] for _, *named in self.lines for drafter in named)
-        self.error = None if fits else "--workers-file: it taps target layers [1, 3]"
-        if any(drafter in self.deleted for _, *named in self.lines for drafter in named):
-            self.error = "--workers-file: it has no config.json"
-        if not self.error:
-            self.addresses = [address for address, *_ in self.lines]
+        unusable_lines = [line for line in self.lines if self._find_error(line)]
+        self.error = self._find_error(unusable_lines[0]) if unusable_lines else None
+        if all(line in self.left_out for line in unusable_lines):
+            self.left_out = unusable_lines
+            self.addresses = [line[0] for line in self.lines if line not in unusable_lines]
 
     async def _write(self, path, text):
         self.files[path] = text
 
     async def _start(self, start, **arguments):
         pid = await start(**arguments)
-        self.addresses = []
+        self.left_out = self.lines
         self._read()
-        if self.error or self.drafter in self.deleted:
+        if self.drafter in self.deleted:
             self.host.group.end()
         return pid
 
@@ -201,6 +209,38 @@ async def test_a_group_restarts_with_its_first_pool_when_the_canarys_files_are_g
     assert (await crash_group(cluster)).is_alive
     await cluster.until(lambda: verifier.error)
     assert verifier.addresses == [cluster.control.status()["replicas"]["pool-0"]["address"]]
+
+
+@simulated
+async def test_a_canary_that_is_listed_first_does_not_become_the_groups_own_drafter(cluster):
+    verifier = await launch(cluster)
+    sorted_file = with_canary("/old", "/new")
+    sorted_file["groups"]["main"]["workers"].sort()
+    assert await cluster.apply(**sorted_file) == ""
+    verifier.deleted.add("/new")
+    assert (await crash_group(cluster)).is_alive
+
+
+@simulated
+async def test_a_group_that_is_restarting_is_replaced_for_a_drafter_with_other_taps(cluster):
+    verifier = await launch(cluster)
+    crashed = cluster.a.group
+    cluster.a.loaded.clear()
+    crashed.end()
+    await cluster.until(lambda: cluster.a.group is not crashed)
+    rollout = cluster.apply(**fields("/other-taps"))
+    await cluster.until(lambda: rollout.done() or "plan: replace main" in cluster.log)
+    cluster.a.loaded.set()
+    assert await rollout == ""
+    assert verifier.drafter == "/other-taps"
+
+
+@simulated
+async def test_status_says_why_a_group_has_no_workers(cluster):
+    verifier = await launch(cluster)
+    verifier.files = {path: "tcp://10.0.0.9:1 /other-taps" for path in verifier.files}
+    verifier.left_out = verifier.lines
+    await cluster.until(lambda: "main: --workers-file: it taps" in control.status_text(cluster.control.status()))
 
 
 @simulated
