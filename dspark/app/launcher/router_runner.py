@@ -57,6 +57,32 @@ class RouterBackends:
         return False
 
 
+class _DrainingRouters:
+    """The replaced processes of a router, which finish their streams in the background."""
+
+    def __init__(self, shared: ClusterContext) -> None:
+        self._shared = shared
+        self._drains: set[asyncio.Task[None]] = set()
+
+    def add(self, process: RoleProcess, grace_s: float) -> asyncio.Task[None]:
+        """Begin to stop a process, and return the task that ends with it."""
+        drain = asyncio.create_task(self._drain(process, grace_s))
+        self._drains.add(drain)
+        drain.add_done_callback(self._drains.discard)
+        return drain
+
+    async def wait(self, timeout_s: float | None = None) -> None:
+        """Wait until all have ended, each within its grace period."""
+        if self._drains:
+            await asyncio.wait(self._drains, timeout=timeout_s)
+
+    async def _drain(self, process: RoleProcess, grace_s: float) -> None:
+        try:
+            await process.link.call("stop", number=process.number, grace_s=grace_s)
+        except UserError as error:
+            self._shared.say(f"warning: an earlier {process.role} (process {process.pid}) may live: {error}")
+
+
 class RouterRunner(ReplicaRunner):
     """Runs a router. Every replica that `is_routed` is its backend, also after the router has restarted."""
 
@@ -64,11 +90,11 @@ class RouterRunner(ReplicaRunner):
         super().__init__(replica, layout, shared)
         self._folder = layout.router_folder(replica)  # it never changes, so a new process finds the old socket
         self.backends = RouterBackends(self._rank_0_link, self._folder, shared)
-        self._drains: set[asyncio.Task[None]] = set()  # of the replaced processes, which finish their streams
+        self._draining_routers = _DrainingRouters(shared)
 
     async def stop(self, drained_s: float = 0) -> None:
         await super().stop(drained_s)
-        await self._wait_for_drains()
+        await self._draining_routers.wait()
 
     async def take_over(self, replica: ReplicaSpec, layout: ClusterLayout, abort: asyncio.Event) -> bool:
         """Replace the process by a successor with these settings, which inherits its port. Return False if it cannot.
@@ -90,12 +116,12 @@ class RouterRunner(ReplicaRunner):
                 await self._rank_0_link.start(new_process, self._shared.with_router_secret(command, replica))
                 load_s = layout.cluster.deadlines.load_s
                 await self._while_alive(_wait_for_new_router(self._rank_0_link, self._folder, old_pid, load_s, abort))
-                self._begin_drain(old_process)
+                self._draining_routers.add(old_process, self.layout.cluster.deadlines.kill_s)
                 self.replica = replica
                 self.layout = layout
         except BaseException:
             self._processes = [old_process]
-            self._begin_drain(new_process)
+            self._draining_routers.add(new_process, self.layout.cluster.deadlines.kill_s)
             raise
         finally:
             self._restart_task = asyncio.create_task(self._keep_running())
@@ -111,30 +137,12 @@ class RouterRunner(ReplicaRunner):
         (old_process,) = self._processes
         self._processes = []
         self.state = "stopped"
-        drain_task = self._begin_drain(old_process)
+        drain_task = self._draining_routers.add(old_process, self.layout.cluster.deadlines.kill_s)
         endpoint = urlsplit(self.address)
         with suppress(UserError):  # the port refuses connections
             while not drain_task.done():
                 await self._rank_0_link.call("reach", address=endpoint.hostname, port=endpoint.port)
                 await asyncio.sleep(POLL_S / 10)
-
-    def _begin_drain(self, process: RoleProcess) -> asyncio.Task[None]:
-        """Stop a process in the background, and return the task that ends with it."""
-        drain = asyncio.create_task(self._drain(process, self.layout.cluster.deadlines.kill_s))
-        self._drains.add(drain)
-        drain.add_done_callback(self._drains.discard)
-        return drain
-
-    async def _drain(self, process: RoleProcess, grace_s: float) -> None:
-        try:
-            await process.link.call("stop", number=process.number, grace_s=grace_s)
-        except UserError as error:
-            self._shared.say(f"warning: an earlier {process.role} (process {process.pid}) may live: {error}")
-
-    async def _wait_for_drains(self, timeout_s: float | None = None) -> None:
-        """Wait until all replaced processes have ended, each within its grace period."""
-        if self._drains:
-            await asyncio.wait(self._drains, timeout=timeout_s)
 
     def record(self) -> dict[str, object]:
         statuses = list(self.backends.statuses.values()) if self.is_serving else []
@@ -163,7 +171,7 @@ class RouterRunner(ReplicaRunner):
         ):
             await asyncio.sleep(2 * POLL_S)
         # A replaced process no longer reports which backends its streams use.
-        await self._wait_for_drains(max(0, deadline - time.monotonic()))
+        await self._draining_routers.wait(max(0, deadline - time.monotonic()))
 
     @property
     def _restart_policy(self) -> RestartPolicy:

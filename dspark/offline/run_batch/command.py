@@ -49,7 +49,7 @@ def run_batch(
     if bool(url) == bool(model or config):
         raise UserError("give either a --model to load, perhaps with its --config, or the --url of a running server")
     if str(output_file) == "-":
-        raise UserError("--output-file -: name a file, from which a run can resume, or /dev/stdout")
+        raise UserError("--output-file -: name a file, so that an interrupted run can resume")
     console.ignore_write_errors()
     with open_input(input_file) as source:
         check_has_requests(source)

@@ -201,7 +201,7 @@ def test_lines_may_name_different_models(run):
 def test_a_dash_is_not_taken_as_the_name_of_the_output(server, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     Path("in.jsonl").write_text(make_line("a"))
-    with pytest.raises(UserError, match="/dev/stdout"):
+    with pytest.raises(UserError, match="name a file"):
         command.run_batch(Path("in.jsonl"), Path("-"), url=f"127.0.0.1:{server.server_port}")
     assert not Path("-").exists()
 

@@ -16,7 +16,7 @@ from ...hello import Accept, Hello, Reject
 from ...messages import Cancel, Close, Commit, Completion, ErrorMessage, Reset, Row, StepItem
 from ...prefix import Key
 from ...registry import Cause, ErrorCode, Scope
-from ..judging import TrackedSlot, ValidatedReply, describe_frame, expect_equal, expect_same_bytes, validate_reply
+from ..judging import TrackedSlot, ValidatedReply, describe_frame, expect_equal, validate_reply
 from ..links import TesteeLink
 from ..verdicts import CaseFailed, CaseHarness, Unsupported, WrongCode
 from .handshake import HarnessHandshake
@@ -78,12 +78,6 @@ class DrafterHarness(CaseHarness):
         self.connect()
         return self.open_slot(**changes)
 
-    def connect_and_open_two_slots(self) -> None:
-        """Perform the handshake, and open slots 0 and 1. Skips the case if the drafter has only one slot."""
-        self.skip_unless(self.connect().max_slots > 1, "two slots")
-        self.open_slot(0)
-        self.open_slot(1)
-
     def send_context(self, slot: int = 0, rows: int = 1, **changes: Any) -> None:
         """Send a CONTEXT with the slot's next ``rows`` positions."""
         self.wire.send(self.make.context_frame(slot, rows, **changes))
@@ -102,13 +96,6 @@ class DrafterHarness(CaseHarness):
         item = self.make.step_item(slot, **changes)
         self.send_step(item)
         return self.expect_reply(item)
-
-    def run_round_and_retry(self) -> StepItem:
-        """Run a valid round, and require that the same STEP gets the same reply again. Return the STEP's item."""
-        reply = self.run_round()
-        self.wire.send(self.make.step_frame(reply.item))
-        expect_same_bytes(reply.frames, self.expect_reply(reply.item).frames)
-        return reply.item
 
     def send_commit(self, slot: int = 0, accepted: int = 0, **changes: Any) -> bytes:
         """Send a COMMIT for the last reply, and return its frame."""
@@ -259,11 +246,6 @@ class DrafterHarness(CaseHarness):
         self.expect_dropped(ErrorCode.SLOT_NEEDS_RESET, self.make.step_frame(self.make.step_item(slot, accept=None)))
         self.reset_slot(slot)
         self.expect_slot_works(slot)
-
-    def expect_fails_slot(self, code: ErrorCode, frame: Buffer, key: Key) -> None:
-        """Send ``frame``, and require that it gets an ERROR under ``key``, and that slot 0 fails until RESET."""
-        self.expect_error(code, frame, key)
-        self.expect_slot_failed()
 
     def skip_unless(self, condition: bool, what: str) -> None:
         """Skip the case on a testee that does not offer ``what``."""

@@ -13,6 +13,7 @@ from ...frame import encode_frame
 from ...messages import Row
 from ...negotiation import hello_message
 from ...registry import Capability, ErrorCode, Lane, Representation, SupportPolicy
+from ..as_verifier.steps import run_round_and_retry
 from ..as_verifier.under_test import DrafterHarness
 from ..facts import allows_lane
 from ..record import CaseFamily, Role
@@ -50,7 +51,7 @@ def entry_for_every_token(harness: DrafterHarness) -> None:
 def retry_gets_same_bytes(harness: DrafterHarness) -> None:
     connect_dense(harness)
     harness.open_slot(support=SupportPolicy.DENSE)
-    harness.run_round_and_retry()
+    run_round_and_retry(harness)
 
 
 @ROW.case(

@@ -17,6 +17,7 @@ from ...messages import ErrorMessage, Ping, Pong, Reset, Stats
 from ...negotiation import hello_message
 from ...prefix import NO_KEY, Key
 from ...registry import Cause, ErrorCode, Lane, MessageType, Scope, SupportPolicy, WireVersion
+from ..as_verifier.steps import connect_and_open_two_slots
 from ..as_verifier.under_test import DrafterHarness
 from ..facts import allows_lane
 from ..forge import EMPTY_CONTROL, NEWER_TYPE, control_of, flip_bit, raw_frame, with_control
@@ -162,7 +163,7 @@ def busy_slot_and_wrong_support(harness: DrafterHarness) -> None:
 
 @STP.case(42, "one slot twice drops the whole STEP", "REQ-STP-11", bug="a second item that is taken for a faulty one")
 def slot_twice(harness: DrafterHarness) -> None:
-    harness.connect_and_open_two_slots()
+    connect_and_open_two_slots(harness)
     items = [
         harness.make.step_item(slot, tap_rows=0, round=number).values() for slot, number in ((1, 1), (0, 1), (0, 2))
     ]
@@ -183,7 +184,7 @@ def round_zero(harness: DrafterHarness) -> None:
 
 @STP.case(44, "several items under a key", "REQ-STP-2", bug="a batch whose prefix is not looked at")
 def keyed_batch(harness: DrafterHarness) -> None:
-    harness.connect_and_open_two_slots()
+    connect_and_open_two_slots(harness)
     key = Key(0, harness.slots[0].generation, 1)
     harness.expect_error(
         E.BAD_FIELD, with_key(harness.make.step_frame(harness.make.step_item(0), harness.make.step_item(1)), key), key

@@ -11,6 +11,7 @@ from copy import replace
 
 from ...prefix import Key
 from ...registry import ErrorCode, WireVersion
+from ..as_verifier.steps import expect_fails_slot, run_round_and_retry
 from ..as_verifier.under_test import DrafterHarness
 from ..forge import encode_token_ids, flip_bit
 from ..judging import expect_equal
@@ -82,7 +83,7 @@ def context_token_out_of_range(harness: DrafterHarness) -> None:
 @FIN.case(12, "the same key with other tokens", "REQ-STP-8", bug="a retry that is known by its taps alone")
 def key_reused_with_other_tokens(harness: DrafterHarness) -> None:
     harness.connect_and_open()
-    item = harness.run_round_and_retry()
+    item = run_round_and_retry(harness)
     other_token = (harness.make.token_at(harness.slots[0], item.tap_first) + 1) % harness.facts.compatibility.vocab_size
     expect_step_refused(harness, E.ROUND_KEY_REUSED, replace(item, token_ids=encode_token_ids([other_token])))
 
@@ -92,7 +93,7 @@ def damaged_tokens_body(harness: DrafterHarness) -> None:
     harness.connect_and_open()
     item = harness.make.step_item()
     frame = flip_bit(harness.make.step_frame(item), -64)  # TOKENS is the last body, and is padded to 64 bytes
-    harness.expect_fails_slot(E.BAD_BODY_CHECKSUM, frame, Key(0, item.generation, item.round))
+    expect_fails_slot(harness, E.BAD_BODY_CHECKSUM, frame, Key(0, item.generation, item.round))
 
 
 for _number, _title, _requirement, _bug, _script in (

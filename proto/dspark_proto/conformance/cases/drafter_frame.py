@@ -16,6 +16,7 @@ from ...frame import encode_frame
 from ...messages import Context, ErrorMessage, Open, Ping, Step
 from ...prefix import Key
 from ...registry import BodyKind, Checksum, Dtype, ErrorCode, MessageType, Scope
+from ..as_verifier.steps import expect_fails_slot
 from ..as_verifier.under_test import DrafterHarness
 from ..forge import (
     EMPTY_CONTROL,
@@ -123,21 +124,21 @@ def _open_and_make_step(harness: DrafterHarness) -> tuple[bytes, Key]:
 @PFX.case(120, "STEP with damaged control", "REQ-CRC-2", bug="decoding control before its checksum")
 def step_with_damaged_control(harness: DrafterHarness) -> None:
     frame, key = _open_and_make_step(harness)
-    harness.expect_fails_slot(E.BAD_CONTROL_CRC, flip_bit(frame, PREFIX_BYTES + 3), key)
+    expect_fails_slot(harness, E.BAD_CONTROL_CRC, flip_bit(frame, PREFIX_BYTES + 3), key)
 
 
 @PFX.case(121, "STEP with a damaged tap", "REQ-CRC-3", bug="a body that is used although damaged")
 def step_with_damaged_body(harness: DrafterHarness) -> None:
     frame, key = _open_and_make_step(harness)
     start = len(frame) - prefix_field(frame, "body_length")
-    harness.expect_fails_slot(E.BAD_BODY_CHECKSUM, flip_bit(frame, start + 1, 4), key)
+    expect_fails_slot(harness, E.BAD_BODY_CHECKSUM, flip_bit(frame, start + 1, 4), key)
 
 
 @PFX.case(122, "CONTEXT with padding that is not zero", "REQ-FRM-3", bug="left-over memory in padding")
 def context_with_nonzero_padding(harness: DrafterHarness) -> None:
     tracked = harness.connect_and_open()
     frame = harness.make.context_frame(0, 1)
-    harness.expect_fails_slot(E.BAD_PADDING, flip_bit(frame, len(frame) - 1), Key(0, tracked.generation))
+    expect_fails_slot(harness, E.BAD_PADDING, flip_bit(frame, len(frame) - 1), Key(0, tracked.generation))
 
 
 @PFX.case(123, "STEP with padding after control that is not zero", "REQ-FRM-3", bug="left-over memory in padding")
@@ -145,13 +146,13 @@ def step_with_nonzero_padding(harness: DrafterHarness) -> None:
     frame, key = _open_and_make_step(harness)
     end = PREFIX_BYTES + prefix_field(frame, "control_length")
     harness.skip_unless(aligned(end) > end, "a STEP with padding")
-    harness.expect_fails_slot(E.BAD_PADDING, flip_bit(frame, end), key)
+    expect_fails_slot(harness, E.BAD_PADDING, flip_bit(frame, end), key)
 
 
 @PFX.case(124, "STEP that is one block too long", "REQ-FRM-1", bug="a frame length that is not recomputed")
 def step_too_long(harness: DrafterHarness) -> None:
     frame, key = _open_and_make_step(harness)
-    harness.expect_fails_slot(E.WRONG_SIZE, frame + bytes(64), key)
+    expect_fails_slot(harness, E.WRONG_SIZE, frame + bytes(64), key)
 
 
 def _refuses_bad_descriptor(change: dict[str, Any], harness: DrafterHarness) -> None:
@@ -163,7 +164,7 @@ def _refuses_bad_descriptor(change: dict[str, Any], harness: DrafterHarness) -> 
     if descriptor == valid_descriptor:  # a body of token ids already has one int32 per row
         descriptor = replace(valid_descriptor, **{name: {"entries": 2, "dtype": Dtype.FP32}[name] for name in change})
     message = Context(tracked.session, tracked.context_end, 2, (descriptor,))
-    harness.expect_fails_slot(E.BAD_DESCRIPTOR, bytes(encode_frame(message, tracked.key, [taps])), tracked.key)
+    expect_fails_slot(harness, E.BAD_DESCRIPTOR, bytes(encode_frame(message, tracked.key, [taps])), tracked.key)
 
 
 _DESCRIPTOR_CHANGES: tuple[tuple[int, str, dict[str, Any]], ...] = (
@@ -189,7 +190,7 @@ def other_checksum(harness: DrafterHarness) -> None:
     taps = harness.make.taps(1)
     descriptor = harness.make.describe_taps(taps, 1, other_kind)
     message = Context(tracked.session, tracked.context_end, 1, (descriptor,))
-    harness.expect_fails_slot(E.BAD_DESCRIPTOR, bytes(encode_frame(message, tracked.key, [taps])), tracked.key)
+    expect_fails_slot(harness, E.BAD_DESCRIPTOR, bytes(encode_frame(message, tracked.key, [taps])), tracked.key)
 
 
 @PFX.case(130, "fewer bodies than descriptors", "REQ-FRM-4", bug="a body count that is not compared with control")
@@ -200,7 +201,7 @@ def missing_body(harness: DrafterHarness) -> None:
     first_body_bytes = aligned(len(harness.make.taps(1)))
     truncated_frame = patch_prefix(patch_prefix(frame, "body_count", 1), "body_length", first_body_bytes)
     truncated_frame = truncated_frame[: len(frame) - prefix_field(frame, "body_length") + first_body_bytes]
-    harness.expect_fails_slot(E.BAD_DESCRIPTOR, truncated_frame, Key(0, tracked.generation))
+    expect_fails_slot(harness, E.BAD_DESCRIPTOR, truncated_frame, Key(0, tracked.generation))
 
 
 @CAN.case(200, "STEP in a longer encoding", "REQ-CAN-1", bug="a decoder that takes any msgpack")
@@ -208,7 +209,7 @@ def noncanonical_step(harness: DrafterHarness) -> None:
     frame, key = _open_and_make_step(harness)
     control = frame[PREFIX_BYTES : PREFIX_BYTES + prefix_field(frame, "control_length")]
     array16_header = b"\xdc\x00\x02"
-    harness.expect_fails_slot(E.NONCANONICAL, with_control(frame, array16_header + control[1:]), key)
+    expect_fails_slot(harness, E.NONCANONICAL, with_control(frame, array16_header + control[1:]), key)
 
 
 @CAN.case(201, "control that is not msgpack", "REQ-CAN-1", bug="a decoder whose exceptions get out")

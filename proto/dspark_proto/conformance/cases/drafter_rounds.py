@@ -19,6 +19,7 @@ from ...limits import POSITION_MAX, ROUND_MAX
 from ...messages import Commit, ErrorMessage, Step, StepItem
 from ...prefix import Key
 from ...registry import ErrorCode, Lane, MessageType, SupportPolicy
+from ..as_verifier.steps import connect_and_open_two_slots, expect_fails_slot
 from ..as_verifier.under_test import DrafterHarness
 from ..forge import EMPTY_CONTROL, encode_unchecked, raw_frame
 from ..judging import expect_same_bytes
@@ -155,7 +156,7 @@ def depth_zero(harness: DrafterHarness) -> None:
     values = item.values()
     values[7] = 0  # the depth
     message = Step((item,), (harness.make.describe_taps(item.taps, 1),))
-    harness.expect_fails_slot(E.BAD_FIELD, encode_unchecked(message, {0: [values]}, key, [item.taps]), key)
+    expect_fails_slot(harness, E.BAD_FIELD, encode_unchecked(message, {0: [values]}, key, [item.taps]), key)
 
 
 @STP.case(21, "the identical STEP again gets the identical bytes", "REQ-STP-7", bug="a second draw under one key")
@@ -292,7 +293,7 @@ def batched_step(harness: DrafterHarness) -> None:
 
 @STP.case(35, "one faulty item of a STEP", "REQ-STP-2", bug="a fault that takes its neighbours along")
 def faulty_item(harness: DrafterHarness) -> None:
-    harness.connect_and_open_two_slots()
+    connect_and_open_two_slots(harness)
     good_item = harness.make.step_item(0)
     bad_item = harness.make.step_item(1, anchor_position=POSITION_MAX)
     harness.wire.send(harness.make.step_frame(bad_item, good_item))
@@ -313,7 +314,7 @@ def key_contradicts_item(harness: DrafterHarness) -> None:
     item = harness.make.step_item()
     message = Step((item,), (harness.make.describe_taps(item.taps, item.tap_rows),))
     wrong_key = Key(item.slot, item.generation, item.round + 1)
-    harness.expect_fails_slot(E.BAD_FIELD, encode_frame(message, wrong_key, [item.taps]), wrong_key)
+    expect_fails_slot(harness, E.BAD_FIELD, encode_frame(message, wrong_key, [item.taps]), wrong_key)
 
 
 @STP.case(
@@ -347,7 +348,7 @@ def missing_taps_body(harness: DrafterHarness) -> None:
     harness.connect_and_open()
     item = harness.make.step_item()
     key = Key(item.slot, item.generation, item.round)
-    harness.expect_fails_slot(E.BAD_DESCRIPTOR, encode_frame(Step((item,), ()), key), key)
+    expect_fails_slot(harness, E.BAD_DESCRIPTOR, encode_frame(Step((item,), ()), key), key)
 
 
 @STP.case(41, "target-only rounds in between", "REQ-CMT-3", bug="a drafter that counts rounds")
@@ -447,7 +448,7 @@ def conflicting_commit(harness: DrafterHarness) -> None:
     assert last_reply is not None
     position = last_reply.item.anchor_position + 1
     message = Commit(tracked.session, 0, 5, position, harness.make.digest(tracked, position))
-    harness.expect_fails_slot(E.COMMIT_MISMATCH, encode_frame(message, tracked.key), tracked.key)
+    expect_fails_slot(harness, E.COMMIT_MISMATCH, encode_frame(message, tracked.key), tracked.key)
 
 
 _WRONG_COMMITS: tuple[tuple[int, str, str, ErrorCode, Callable[[Commit], dict[str, Any]]], ...] = (
@@ -491,7 +492,7 @@ for _number, _title, _requirement, _code, _change_commit in _WRONG_COMMITS:
 def commit_before_any_round(harness: DrafterHarness) -> None:
     tracked = harness.connect_and_open()
     message = Commit(tracked.session, 0, 1, tracked.context_end + 1, bytes(8))
-    harness.expect_fails_slot(E.COMMIT_MISMATCH, encode_frame(message, tracked.key), tracked.key)
+    expect_fails_slot(harness, E.COMMIT_MISMATCH, encode_frame(message, tracked.key), tracked.key)
 
 
 @CMT.case(17, "COMMIT under the key of another round", "REQ-CMT-1", bug="a commit of the wrong round")

@@ -16,6 +16,7 @@ from ...limits import GENERATION_MAX
 from ...messages import Cancel, Close, Context, Message, Reset
 from ...prefix import Key
 from ...registry import Cause, ErrorCode, Lane, MessageType, Scope, SupportPolicy
+from ..as_verifier.steps import connect_and_open_two_slots, expect_fails_slot
 from ..as_verifier.under_test import DrafterHarness
 from ..facts import allows_lane
 from ..forge import EMPTY_CONTROL, encode_unchecked, field_index, raw_frame, sparse_reply_bytes
@@ -160,7 +161,7 @@ def _refuses_misplaced_context(delta: int, harness: DrafterHarness) -> None:
     """Require an ERROR for a CONTEXT that starts ``delta`` positions away from the end of the slot's context."""
     tracked = harness.connect_and_open()
     frame = harness.make.context_frame(0, 1, first_position=tracked.context_end + delta)
-    harness.expect_fails_slot(E.CONTEXT_GAP, frame, Key(0, tracked.generation))
+    expect_fails_slot(harness, E.CONTEXT_GAP, frame, Key(0, tracked.generation))
 
 
 CTX.add(
@@ -176,7 +177,7 @@ def credit_exceeded(harness: DrafterHarness) -> None:
     harness.connect(context_credit_rows=4)
     harness.open_slot(prompt_rows=0)
     frame = harness.make.context_frame(0, 5)
-    harness.expect_fails_slot(E.CREDIT_EXCEEDED, frame, Key(0, harness.slots[0].generation))
+    expect_fails_slot(harness, E.CREDIT_EXCEEDED, frame, Key(0, harness.slots[0].generation))
 
 
 @CTX.case(
@@ -266,7 +267,7 @@ def context_without_rows(harness: DrafterHarness) -> None:
     tracked = harness.connect_and_open()
     message = Context(tracked.session, tracked.context_end, 1, ())
     key = Key(0, tracked.generation)
-    harness.expect_fails_slot(E.BAD_FIELD, encode_unchecked(message, {field_index(Context, "rows"): 0}, key), key)
+    expect_fails_slot(harness, E.BAD_FIELD, encode_unchecked(message, {field_index(Context, "rows"): 0}, key), key)
 
 
 @CTX.case(12, "CONTEXT without TAPS", "REQ-BOD-1", bug="bodies that are not looked for")
@@ -510,7 +511,7 @@ def generation_out_of_range(harness: DrafterHarness) -> None:
 
 @GEN.case(20, "OPEN frames of two slots do not mix", "REQ-ROL-1", bug="state that is kept once for all slots")
 def slots_are_independent(harness: DrafterHarness) -> None:
-    harness.connect_and_open_two_slots()
+    connect_and_open_two_slots(harness)
     harness.run_round(0)
     harness.reset_slot(1)
     harness.run_round(0, accept=3)

@@ -21,6 +21,7 @@ from ...hello import Compatibility, Hello, Reject
 from ...messages import Context, Step, StepItem
 from ...prefix import Key
 from ...registry import BodyKind, Dtype, ErrorCode, Lane, WireVersion
+from ..as_verifier.steps import expect_fails_slot, run_round_and_retry
 from ..as_verifier.under_test import DrafterHarness
 from ..facts import allows_lane
 from ..forge import encode_token_ids
@@ -65,7 +66,7 @@ def expect_context_refused(harness: DrafterHarness, code: ErrorCode, *bodies: Bo
     key = Key(0, tracked.generation)
     descriptors = tuple(descriptor for descriptor, _ in bodies)
     message = Context(tracked.session, tracked.context_end, descriptors[0].rows, descriptors)
-    harness.expect_fails_slot(code, encode_frame(message, key, [raw for _, raw in bodies]), key)
+    expect_fails_slot(harness, code, encode_frame(message, key, [raw for _, raw in bodies]), key)
 
 
 def expect_step_refused(harness: DrafterHarness, code: ErrorCode, item: StepItem, *bodies: Body) -> None:
@@ -73,7 +74,7 @@ def expect_step_refused(harness: DrafterHarness, code: ErrorCode, item: StepItem
     key = Key(item.slot, item.generation, item.round)
     step = Step((item,), tuple(descriptor for descriptor, _ in bodies))
     frame = encode_frame(step, key, [raw for _, raw in bodies]) if bodies else harness.make.step_frame(item)
-    harness.expect_fails_slot(code, frame, key)
+    expect_fails_slot(harness, code, frame, key)
 
 
 @TOK.case(1, "ACCEPT without taps", "REQ-TOK-1", bug="room for taps that never come")
@@ -192,7 +193,7 @@ def tokens_contradict_drafts(harness: DrafterHarness) -> None:
 @TOK.case(15, "the same key with other tokens", "REQ-STP-8", bug="a cached reply to another question")
 def key_reused_with_other_tokens(harness: DrafterHarness) -> None:
     harness.connect_and_open()
-    item = harness.run_round_and_retry()
+    item = run_round_and_retry(harness)
     other_token = (harness.make.token_at(harness.slots[0], item.tap_first) + 1) % harness.facts.compatibility.vocab_size
     expect_step_refused(harness, E.ROUND_KEY_REUSED, item, tokens_body(harness, other_token))
 

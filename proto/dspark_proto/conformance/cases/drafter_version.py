@@ -17,6 +17,7 @@ from ...hello import Accept, Hello
 from ...messages import Ping
 from ...negotiation import compatibility_for, hello_message
 from ...registry import ErrorCode, Lane, SupportPolicy, WireVersion
+from ..as_verifier.steps import run_round_and_retry
 from ..as_verifier.under_test import DrafterHarness
 from ..forge import patch_prefix
 from ..judging import expect_equal
@@ -110,7 +111,7 @@ def v1_rounds(harness: DrafterHarness) -> None:
 def retry_gets_same_bytes(harness: DrafterHarness) -> None:
     _connect_version_1(harness)
     harness.open_slot()
-    harness.run_round_and_retry()
+    run_round_and_retry(harness)
 
 
 def _refuses_opens(code: ErrorCode, changes: tuple[dict[str, Any], ...], harness: DrafterHarness) -> None:
