@@ -1,5 +1,5 @@
 # For `promtool test rules`: every alert fires for the instance "ill", and none for "well".
-rule_files: [../../deploy/monitoring/alerts.yml]
+rule_files: [../../../deploy/monitoring/alerts.yml]
 tests:
   - interval: 1m
     input_series:

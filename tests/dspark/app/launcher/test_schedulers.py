@@ -39,7 +39,10 @@ def serves_and_recovers(user, host, **fields):
     user.await_pool(1)
     assert host.submit(complete, user.replica()["address"]).result() == text
     ours = [user.process(role) for role in ("main.rank0", "main.rank1", "pool-0", "router")]
-    print(user.output(), host.sh(f"{sys.executable} -m dspark.cli status; {sys.executable} -m dspark.cli stop"))
+    dspark = f"{sys.executable} -m dspark.cli"
+    # `status` exits with 1 until the router's next probe has found the restarted group.
+    await_health = f"timeout {PATIENCE_S} sh -c 'until {dspark} status; do sleep 0.5; done'"
+    print(user.output(), host.sh(f"{await_health}; {dspark} stop"))
     assert gone(ours)
 
 

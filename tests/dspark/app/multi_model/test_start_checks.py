@@ -44,7 +44,7 @@ def taken_port():
 @pytest.mark.expensive
 def test_no_damaged_file_and_no_wrong_setting_costs_a_loaded_model_its_place(packed_pair, tmp_path, taken_port):
     file = tmp_path / "a-file"
-    file.write_text("neither a folder nor a worker's address\n")
+    file.write_text("neither! a folder nor a worker's address\n")
     template = tmp_path / "strict.jinja"
     template.write_text("{% if mood %}{{ raise_exception('no moods') }}{% endif %}{{ messages[0].content }}")
     drafter = shutil.copytree(packed_pair.drafter, tmp_path / "drafter")
