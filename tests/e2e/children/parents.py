@@ -13,6 +13,7 @@ from pathlib import Path
 import httpx
 import psutil
 
+from tests.dspark.app.pairing.conftest import free_place
 from tests.dspark.app.router.routers import free_port
 from tests.support.processes import wait_until
 
@@ -243,7 +244,7 @@ class PairedMachine(LocalWorkers):
         wait_until(self.is_serving, START_TIMEOUT_S, interval_s=0.2)
 
     def _listen(self):
-        return ["--join-listen", f"127.0.0.1:{free_port()}"]
+        return ["--join-listen", str(free_place())]
 
 
 class Background(Parent):

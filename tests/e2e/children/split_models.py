@@ -5,6 +5,7 @@ from contextlib import suppress
 import httpx
 
 from dspark.random_models.tiny_pair import write_target
+from tests.dspark.app.pairing.conftest import free_place
 from tests.dspark.app.router.routers import free_port
 from tests.e2e.children.parents import NO_DRAFTER, START_TIMEOUT_S, Parent, Stream, read_words
 from tests.support.processes import wait_until
@@ -77,7 +78,7 @@ class PairedRank(SplitModel):
         self.start_pair(self.pair.target)
 
     def start_pair(self, target, *words, **variables):
-        listening = ["--port=0", "--shutdown-timeout=300", "--invite", f"--join-listen=127.0.0.1:{free_port()}"]
+        listening = ["--port=0", "--shutdown-timeout=300", "--invite", f"--join-listen={free_place()}"]
         self.command = self.dspark("serve", target, *listening, *self.list_options(), *words, **variables)
         code = self.command.wait_for(r"dspark join (?:\S+ )?(\d+-[a-z-]+)")
         address = listening[-1].partition("=")[2]

@@ -15,7 +15,8 @@ from dspark.app.chat.client import ChatClient, ChatError
 from dspark.app.commands import chatting
 from dspark.app.instances import children, registry, served_models
 from dspark.app.pairing.network.store import PairingStore
-from tests.dspark.app.router.routers import free_port, private_network
+from tests.dspark.app.pairing.conftest import free_place
+from tests.dspark.app.router.routers import private_network
 from tests.dspark.hub.other_programs import OWN_HOST, put
 from tests.e2e.embeddings import models
 from tests.e2e.embeddings.models import compute_bert, token_ids, write_bert
@@ -45,7 +46,7 @@ def dspark(*words):
 
 
 def serve_with_join_port(*options):
-    return child("serve", "tiny-minilm", "--port=0", f"--join-listen=127.0.0.1:{free_port()}", *options)
+    return child("serve", "tiny-minilm", "--port=0", f"--join-listen={free_place()}", *options)
 
 
 def check_embeddings(url, key="none", model="tiny-minilm"):
@@ -138,7 +139,7 @@ def test_commands_describe_the_model(tmp_path):
     assert "an embedding model" in dspark("ls").stdout
     refused = dspark("run", "tiny-minilm", "Who are you?")
     assert refused.returncode == 2
-    assert "is an embedding model, which generates no text" in refused.stdout
+    assert "is an embedding model or a reranker, which generates no text" in refused.stdout
     config = put(tmp_path / "models.json", json.dumps({"models": {"search": {"target": "tiny-minilm"}}}))
     for words, name in ((["tiny-minilm"], "tiny-minilm"), (["--config", config], "search")):
         assert dspark("serve", "-d", "--port=0", *words).returncode == 0
