@@ -44,14 +44,15 @@ def train(directory):
     rows = torch.zeros(len(words), config["hidden_size"], requires_grad=True)
     _fit(trunk, head, rows, config, seen)
     weights |= {_TRUNK + name: one for name, one in trunk.state_dict().items()}
-    weights["lm_head.weight"] = torch.zeros_like(weights["lm_head.weight"]).index_copy(0, words, rows)
+    # Exact zeros in the other rows would look like an interrupted copy.
+    weights["lm_head.weight"] = torch.full_like(weights["lm_head.weight"], 1e-6).index_copy(0, words, rows)
     rounded = {name: one.detach().to(torch.bfloat16) for name, one in weights.items()}
     save_file(rounded, directory / "model.safetensors", metadata={"format": "pt"})
     return directory
 
 
 def _fit(trunk, head, rows, config, seen):
-    """Train the trunk and the head. `rows` are the words' rows of the LM head, whose other rows are zeros."""
+    """Train the trunk and the head. `rows` are the words' rows of the LM head, whose other rows are about zero."""
     random, count = torch.Generator().manual_seed(0), len(rows)
     table = torch.stack([torch.randperm(count, generator=random) for _ in range(count)], 1)
     trained = [one for one in (*trunk.parameters(), *head.values(), rows) if one.requires_grad]
