@@ -188,11 +188,11 @@ def _read_single_frame(path: Path) -> bytes:
 
 def _connect(endpoint: str) -> ClientTransport:
     """Connect to ``endpoint``. Raises ``ConnectionError`` for an address that cannot be used."""
-    from dspark_proto.transports import TransportError
+    from dspark_proto.transports import Security, TransportError
     from dspark_proto.transports.opening import open_client
 
     try:
-        return open_client(endpoint)
+        return open_client(endpoint, Security(private_network=True))  # these tools encrypt on no transport
     except TransportError as error:
         raise ConnectionError(str(error)) from None
 

@@ -19,7 +19,7 @@ from transport_ends import context_frame, ping, receive_down, send_up
 
 from dspark_proto import ProposalReady, StepFailed, StepTimedOut
 from dspark_proto.placement import PlacedFrame
-from dspark_proto.transports import TransportError, open_client, open_server, ucx_proxy
+from dspark_proto.transports import Security, TransportError, open_client, open_server, ucx_proxy
 from dspark_proto.transports.base import NOBODY_LISTENS, ProxyLostError
 from dspark_proto.transports.opening import open_isolated_client
 from dspark_proto.transports.ucx_proxy import UcxProxyClient
@@ -146,6 +146,14 @@ def test_a_ucxx_that_cannot_be_loaded_is_explained_at_the_start(source, explanat
     monkeypatch.syspath_prepend(tmp_path)
     with pytest.raises(TransportError, match=explanation):
         open_isolated_client(UNUSED_ADDRESS)
+
+
+def test_a_worker_beyond_loopback_is_reached_only_on_a_private_network(server):
+    address = server.endpoint.replace("127.0.0.1", "127.1")  # it resolves to loopback, but counts as a host's name
+    with pytest.raises(TransportError, match="UCX cannot be encrypted"):
+        open_isolated_client(address)
+    with closing(open_isolated_client(address, Security(private_network=True))) as client:
+        assert [frame for _, frame in send_up(server, client, ping(1))] == [ping(1)]
 
 
 def test_the_proxy_can_be_turned_off(server, monkeypatch):

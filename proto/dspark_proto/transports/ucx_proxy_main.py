@@ -26,6 +26,7 @@ from typing import TYPE_CHECKING, Final, cast
 from .base import TransportError
 from .bounds import LARGE_QUEUE_LIMITS
 from .opening import open_client
+from .security import Security
 from .ucx_mailbox import CONTROL, Inbox, MailboxEnd, Outbox
 from .ucx_message import message_bytes, messages_of
 
@@ -128,7 +129,8 @@ def main(endpoint: str, *numbers: str) -> None:
     inbox, outbox = attach_to_verifier(*map(int, numbers))
     logging.getLogger("dspark_proto").addHandler(_LogForwarder(outbox))
     try:
-        client = cast("UcxClient", open_client(endpoint))
+        # The verifier has already refused a network that is not private.
+        client = cast("UcxClient", open_client(endpoint, Security(private_network=True)))
     except TransportError as error:
         post_control(outbox, "error", str(error))
     else:
