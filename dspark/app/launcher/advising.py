@@ -4,20 +4,32 @@ The replica adopts this *advice* if it can, so that every prompt fits all replic
 """
 
 from collections.abc import Iterable
-from typing import TYPE_CHECKING
+from typing import Any, Protocol
 
-from dspark.app.launcher.cluster import SPARK, ClusterSpec, ServiceSpec
+from dspark.app.launcher.cluster import SPARK, ClusterSpec, ReplicaSpec, ServiceSpec
+from dspark.app.launcher.consistency import ReplicaProfile
 from dspark.app.serving.common_kv import ReplicaKvAdvice
-
-if TYPE_CHECKING:
-    from dspark.app.launcher.replica_runner import ReplicaRunner
 
 _DECIDING_OPTIONS = ("--target", "--max-context", "--kv-cache-tokens", "--kv-cache-dtype")
 """A running replica is no example for the advice if the cluster file has changed any of these since its start."""
 
 
+class AdvisedRunner(Protocol):
+    """The attributes of a `ReplicaRunner`, which keeps one replica running, on which the advice depends."""
+
+    replica: ReplicaSpec
+    backend_id: int | None  # None if it is not behind the router
+    is_listed: bool  # whether it is offered new requests
+    objection: str  # why it is inconsistent with the other replicas, or ""
+    engine: dict[str, Any]  # what its /ready route reports
+    admitted_profile: ReplicaProfile | None  # its settings when the router last admitted it
+
+    @property
+    def is_serving(self) -> bool: ...
+
+
 def advise(
-    runner: ReplicaRunner, runners: Iterable[ReplicaRunner], wanted_cluster: ClusterSpec | None = None
+    runner: AdvisedRunner, runners: Iterable[AdvisedRunner], wanted_cluster: ClusterSpec | None = None
 ) -> ReplicaKvAdvice:
     """Return the advice for `runner`'s next start. During a rollout, `wanted_cluster` is the new cluster file."""
     service = runner.replica.service
@@ -32,7 +44,7 @@ def advise(
     return ReplicaKvAdvice.from_facts([peer.engine for peer in peers], earlier_facts)
 
 
-def list_serving(runners: Iterable[ReplicaRunner]) -> list[ReplicaRunner]:
+def list_serving[AnyRunner: AdvisedRunner](runners: Iterable[AnyRunner]) -> list[AnyRunner]:
     """Return the replicas that get the router's requests, or are about to."""
     behind_router = [runner for runner in runners if runner.backend_id is not None]
     return [runner for runner in behind_router if runner.is_serving and runner.is_listed and not runner.objection]

@@ -51,7 +51,13 @@ def plan(user, before, **changed):
             {"workers": RUNNING["workers"] | {"spare": {"hosts": ["d"]}}},
             ["add spare-0 (on d)", "update main while it runs (workers)"],
         ),
-        ({"drafter": "another"}, [f"replace pool-{index} (drafter)" for index in range(3)]),
+        (
+            {"drafter": "another"},
+            [
+                *(f"replace pool-{index} (drafter)" for index in range(3)),
+                "keep main running, unless preflight finds that its new drafter has other taps",
+            ],
+        ),
         ({"groups": {"main": {"ranks": ["a"], "slots": 2, "port": 9000}}}, ["replace main (slots, port)"]),
         ({"groups": {"main": {"ranks": ["a", "b"]}}}, ["add main (on a, b)", "drain and remove main (on a)"]),
         (
