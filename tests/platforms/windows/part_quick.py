@@ -10,9 +10,9 @@ from tests.platforms.windows.sources import EVERYWHERE, ROOT
 from tests.support.link_keys import make_keys
 
 FILES = {
-    "system": ["process/test_system.py", "app/test_ports.py"],
+    "system": ["dspark/process/test_system.py", "dspark/app/test_ports.py"],
     "transports": ["proto/test_wire_tcp.py", "proto/test_wire_transports.py"],
-    "downloads": ["hub/test_downloads.py"],
+    "downloads": ["dspark/hub/test_downloads.py"],
 }
 LEFT_OUT = {
     "a_download_ends_with_its_parent": "it signals a process group",
@@ -50,8 +50,7 @@ def test_the_build_asks_for_zig_and_packs_what_that_writes(wine):
     """zig is a script here: the real one has built for Windows, but never on it."""
     (folder := wine.home / "build").mkdir()
     (folder / "ziglang.py").write_text("import sys; open(sys.argv[-1], 'w').write(ascii(sys.argv))")
-    hooks = "import _winapi, backend; del _winapi.CopyFile2; "  # Wine 8 lacks it
-    hooks += "print(backend.get_requires_for_build_wheel()); backend.build_wheel('build')"
+    hooks = "import backend; print(backend.get_requires_for_build_wheel()); backend.build_wheel('build')"
     paths = {"PYTHONPATH": f"{wine.path(folder)};{wine.path(ROOT / 'cpu')}", "PYTHONDONTWRITEBYTECODE": "1"}
     assert "['ziglang==" in wine.run("-c", hooks, **paths)
     with zipfile.ZipFile(*folder.glob("dspark_cpu-*-win_amd64.whl")) as wheel:

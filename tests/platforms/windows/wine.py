@@ -17,7 +17,7 @@ import psutil
 from tests.support.processes import ROOT, WatchedProcess, wait_until
 
 PATIENCE_S = 900
-WAKEUP_WARNING_START = "Exception ignored when trying to send to the signal wakeup fd:"
+WAKEUP_WARNING_START = "Exception ignored while trying to send to the signal wakeup fd:"
 WAKEUP_WARNING_END = "BlockingIOError: [WinError 10035]"
 
 
