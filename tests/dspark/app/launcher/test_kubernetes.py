@@ -256,7 +256,7 @@ def test_routers_scale_and_roll_out_and_their_secret_is_made_once(operator):
     with pytest.raises(UserError, match="the model's name would change"):
         operator.apply()
     operator.run("stop")
-    assert not secret()
+    assert secret() == first_secret  # clients keep their API key over launches
 
 
 def test_a_foreign_object_is_neither_taken_over_nor_deleted(operator):
