@@ -131,7 +131,9 @@ class DraftPool:
     @property
     def workers(self) -> tuple[WorkerStatus, ...]:
         """The status of all workers, with current totals, so that a finished request is already counted."""
-        by_worker = self.counts.by_worker
+        by_worker = self.counts.by_worker.copy()
+        # A worker that is ended or away has no link, and so names no drafter.
+        by_worker |= {(totals.address, ""): totals for totals in by_worker.values()}
         statuses = []
         for status in self.status_snapshot if self.choice is None else self.choice.statuses(self.status_snapshot):
             totals = by_worker.get((status.address, status.drafter))
