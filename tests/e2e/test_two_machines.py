@@ -38,7 +38,7 @@ rules.MIN_TRIAL_SPEEDUP = rules.MIN_KEPT_SPEEDUP = 0
 IMPOSTOR = """
 import sys, time
 from dspark.app.pairing.network import addresses, codes, host, store
-codes.new_code = lambda: codes.Code(int(sys.argv[1]), ("no", "guess"))
+codes.new_code = lambda: codes.PairingCode(int(sys.argv[1]), ("no", "guess"))
 host.fingerprint = lambda key: sys.argv[2]
 store.PairingStore().add("guest", bytes(32), "earlier")  # for which a host announces its fingerprint
 held = host.PairingHost(store.PairingStore(), addresses.HostAddress("10.77.0.3", 7000), {}, invite=True)
