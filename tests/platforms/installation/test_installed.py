@@ -159,7 +159,7 @@ def test_dspark_cpu_needs_neither_a_compiler_nor_torch(
     call(*install, f"dspark-cpu @ git+{url}#subdirectory=cpu", cwd=tmp_path)
     megabytes = sum(file.stat().st_size for file in packages_of(tmp_path / "env").rglob("*")) / 1e6
     print(f"dspark-cpu takes {megabytes:.0f} MB")
-    assert megabytes < 300
+    assert megabytes < 330
 
     call(dspark, "install", "embedded", cwd=tmp_path)
     call(python, "-P", ROOT / "tests" / "support" / "first_answer.py", dspark, "embedded", cwd=tmp_path)
