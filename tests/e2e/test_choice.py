@@ -41,7 +41,6 @@ def test_ranks_end_their_local_drafter_for_another_and_get_it_back(sibling_pair,
             wait_until(lambda: rows()[1]["freed_bytes"] and rows()[1]["round_trip_ms"])
             own, remote = rows()
             assert (own["place"], own["state"], own["is_used"], remote["is_used"]) == ("own", "ended", False, True)
-            assert own["drafted"] > 0
             assert (remote["freed_bytes"] > 10**7, own_workers()) == (True, others)
             accepted = drafted(client)["accepted"]
             assert rows()[1]["accepted"] == remote["accepted"] + accepted

@@ -16,7 +16,7 @@ import httpx
 import pytest
 
 from dspark.app.pairing.network.addresses import DEFAULT_PORT
-from dspark.app.pairing.network.store import PairingStore, fingerprint
+from dspark.app.pairing.network.store import PairingStore
 from tests.dspark.app.launcher.hosts import Network
 from tests.dspark.app.pairing.relays import spoil_pairing
 from tests.e2e.manual.blocks import commands_in
@@ -37,10 +37,11 @@ rules.MIN_TRIAL_SPEEDUP = rules.MIN_KEPT_SPEEDUP = 0
 """No measured time may decide who drafts, or whether a machine is found. A lost one is missed sooner."""
 IMPOSTOR = """
 import sys, time
-from dspark.app.pairing.network import addresses, codes, host, store
+from dspark.app.pairing.network import addresses, codes, discovery, host, store
 codes.new_code = lambda: codes.PairingCode(int(sys.argv[1]), ("no", "guess"))
-host.fingerprint = lambda key: sys.argv[2]
-store.PairingStore().add("guest", bytes(32), "earlier")  # for which a host announces its fingerprint
+compute_tag = discovery.compute_tag
+discovery.compute_tag = lambda key, name: compute_tag(bytes.fromhex(sys.argv[2]), name)
+store.PairingStore().add("guest", bytes(32), "earlier")  # for which a host announces its tag
 held = host.PairingHost(store.PairingStore(), addresses.HostAddress("10.77.0.3", 7000), {}, invite=True)
 print("announcing", flush=True)
 time.sleep(600)
@@ -107,6 +108,7 @@ class Machines:
 
     def the_laptop_is_away(self):
         wait_until(lambda: self.laptop_row()["state"] == "away")
+        assert self.laptop_row()["accepted"] > 0  # its counts stay while it has no link
         assert self.texts() == self.texts(dspark_speculate=False)
 
     def open_ports(self, host):
@@ -131,7 +133,7 @@ def machines(tmp_path):
 def nobody_else_pairs(machines, code):
     """Two of the code's three tries go to this."""
     number, first, second = code.split("-")
-    key = fingerprint(machines.store(machines.desktop).keys[0])
+    key = machines.store(machines.desktop).keys[0].hex()
     machines.python(machines.third, "-c", IMPOSTOR, number, key).wait_for("(announcing)")
     machines.network.plug("desktop", False)
     assert "10.77.0.3 has another code" in machines.run(machines.laptop, f"dspark join {code}", 2)
@@ -178,7 +180,7 @@ def test_from_the_code_to_revoking(machines, sibling_pair, stranger_pair):
     # The second machine starts again, as its unit would start it.
     joined.process.kill()
     machines.the_laptop_is_away()
-    joined = machines.start(laptop, re.search(r"ExecStart=\S*/(dspark .*)", PAGE)[1] + " --threads 1")
+    joined = machines.start(laptop, re.search(r"ExecStart=\S*/(dspark [^`\n]*)", PAGE)[1] + " --threads 1")
     machines.the_laptop_drafts()
 
     # The first one does, with another model and drafter.
