@@ -25,6 +25,8 @@ from tests.support.processes import ROOT, WatchedProcess, wait_until
 pytestmark = pytest.mark.system
 
 PAGE = (ROOT / "docs/guides/machines-at-home.md").read_text("utf-8")
+UNIT = (ROOT / "docs/guides/terminal.md").read_text("utf-8")
+"""The page with the systemd unit to which `PAGE` refers."""
 SERVE, JOIN, CHAT, STATUS, *_, PAIRINGS, REVOKE = commands_in(PAGE)
 CODE = JOIN.split()[-1]
 UNHURRIED = """
@@ -193,7 +195,7 @@ def test_from_the_code_to_revoking(machines, sibling_pair, stranger_pair):
     assert re.fullmatch(r"laptop +joins this machine.*", machines.run(desktop, PAIRINGS))
     assert str(DEFAULT_PORT) in machines.open_ports(desktop)
     machines.run(desktop, REVOKE)
-    assert "has revoked the pairing" in ended(joined, int(re.search(r"RestartPreventExitStatus=(\d+)", PAGE)[1]))
+    assert "has revoked the pairing" in ended(joined, int(re.search(r"RestartPreventExitStatus=(\d+)", UNIT)[1]))
     wait_until(lambda: not machines.open_ports(desktop))
     assert machines.texts() == machines.texts(dspark_speculate=False)
 
