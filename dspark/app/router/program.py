@@ -35,6 +35,7 @@ LINGER_S = 1.0
 """How long a stopping router keeps an idle connection open, since a client may be about to send a request on it."""
 FIRST_REPORTS_TIMEOUT_S = 3.0
 """How long a starting router waits for its replicas' first load reports, so that it can serve its first client."""
+HEAP_TRIM_INTERVAL_S = 10.0
 _METRICS_LIMITS = ConnectionLimits(client_timeout_s=10, max_connections=16)
 
 
@@ -117,6 +118,17 @@ def _make_server(args: argparse.Namespace, fleet: ReplicaFleet, settings: Endpoi
     )
 
 
+async def _keep_trimming_heap() -> None:
+    """Return freed memory to the system, since malloc would keep every page that a TLS buffer has ever touched.
+
+    Each connection has buffers of 256 KiB, which land in ever new places. A lower mmap threshold would keep them off
+    the heap, but doubles the cost of each TLS read.
+    """
+    while True:
+        await asyncio.sleep(HEAP_TRIM_INTERVAL_S)
+        system.trim_heap()
+
+
 async def _serve(args: argparse.Namespace, secret: str) -> None:
     loop = asyncio.get_running_loop()
     fleet = ReplicaFleet(secret, moves_streams=args.moves_streams)
@@ -134,6 +146,7 @@ async def _serve(args: argparse.Namespace, secret: str) -> None:
             listener.listen(server.config.backlog)
         until_signal.callback((await control_server.serve(args.folder, fleet, listeners + metrics_listeners)).cancel)
         until_signal.callback(fleet.scheduler.stop_queueing)
+        until_signal.callback(loop.create_task(_keep_trimming_heap()).cancel)
 
         def begin_drain() -> None:
             link.report_stopping()
