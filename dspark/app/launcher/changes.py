@@ -252,8 +252,11 @@ def _list_replacement_reasons(cluster: ClusterSpec, replica: ReplicaSpec, runner
 
 
 def _needs_restart_for_drafter(cluster: ClusterSpec, replica: ReplicaSpec, runner: ReplicaRunner) -> bool:
-    """Return whether a group must restart because its workers file cannot switch to or from the default drafter."""
+    """Return whether a group must restart because its workers file cannot bring about the change of drafters."""
     service = replica.service
+    is_down = runner.restarts > 0 and not runner.is_serving
+    if is_down and runner.started_for_drafters[:1] != cluster.expected_drafters(service)[:1] and service.is_group:
+        return True  # it may be failing for lack of its old first drafter
     had_default_drafter = None in runner.layout.drafters(runner.replica.service)
     if had_default_drafter and service.pools and not cluster.chooses_drafter(service):
         return not runner.engine.get("tap_layers")  # it has a draft model, or is vLLM, which does not report its taps

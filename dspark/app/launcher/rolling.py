@@ -469,10 +469,8 @@ def _plan_for_new_drafters(shared: ClusterContext, changes: ClusterChanges, pref
 def _set_drafters_for_next_start(cluster: ClusterSpec, match: ReplicaMatch) -> None:
     """Make a group that kept running use its pools' new drafters at its next start. The old files may be gone then."""
     if match.runner.pools and not match.differences:
-        # A group cannot start without its first drafter, so a new canary must not take that place.
-        old_first = match.runner.layout.drafters(match.runner.replica.service)[:1]
-        drafters = sorted(cluster.expected_drafters(match.replica.service), key=lambda name: name not in old_first)
-        match.runner.layout = replace(match.runner.layout, later_drafters=tuple(drafters))
+        drafters = tuple(cluster.expected_drafters(match.replica.service))
+        match.runner.layout = replace(match.runner.layout, later_drafters=drafters)
 
 
 async def _release_unused(shared: ClusterContext, backend: LaunchBackend) -> None:

@@ -96,7 +96,7 @@ def open_links(maker: MemberMaker, workers: Sequence[str] | Path) -> tuple[Draft
     """Return a pool (or a link, for a single worker), and the workers file's watcher, which the caller starts.
 
     A line with an unusable checkpoint is left out at the start, because a lost canary must not keep a verifier down.
-    Later edits may keep such a line, but an edit that adds one is refused as a whole.
+    Its worker joins once the checkpoint is usable. An edit that adds such a line is refused as a whole.
     Raises UserError for a file, address, secret or key that cannot be used.
     """
     if not isinstance(workers, Path):
@@ -116,11 +116,12 @@ def open_links(maker: MemberMaker, workers: Sequence[str] | Path) -> tuple[Draft
         nonlocal members, errors
         with _errors_naming_option(option):
             new_members, new_errors = _members_by_line(maker, new_lines, known=members, may_fail=errors)
-            pool.set_members(list(new_members.values()))
+            if new_members != members:
+                pool.set_members(list(new_members.values()))
+                logger.info("%s %d workers", option, len(new_members))
         members = new_members
         errors = new_errors
         report(None)
-        logger.info("%s %d workers", option, len(members))
 
     def report(trouble: str | None) -> None:
         pool.trouble = trouble or next(iter(errors.values()), None)
@@ -128,7 +129,7 @@ def open_links(maker: MemberMaker, workers: Sequence[str] | Path) -> tuple[Draft
             logger.warning("%s (nothing was changed)", trouble)
 
     report(None)
-    return pool, WorkersWatch(path, content, apply, report)
+    return pool, WorkersWatch(path, content, apply, report, needs_retry=lambda: bool(errors))
 
 
 def open_with_local_drafter(

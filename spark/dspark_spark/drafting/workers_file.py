@@ -11,6 +11,7 @@ The file is read once a second. A change counts only when two reads in a row agr
 file before it writes it. An invalid file changes nothing, and is reported once.
 """
 
+import os
 import threading
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
@@ -69,7 +70,8 @@ def parse(raw: bytes, path: Path) -> tuple[WorkerLine, ...]:
         written_address, *directory = line.text.split(maxsplit=1)
         if (address := completed(written_address)) in workers_by_address:
             raise UserError(f"{where} {address} is there twice: keep one of the lines")
-        drafter = path.parent / Path(directory[0]).expanduser() if directory else None
+        # `Path.expanduser` would raise RuntimeError for a misspelt `~name`.
+        drafter = path.absolute().parent / os.path.expanduser(directory[0]) if directory else None
         workers_by_address[address] = WorkerLine(address, drafter, where)
     if len(workers_by_address) > WORKERS_MAX:
         raise UserError(f"--workers-file {path}: {len(workers_by_address)} workers: name at most {WORKERS_MAX}")
@@ -80,7 +82,7 @@ class WorkersWatch:
     """Polls the workers file for changes.
 
     `apply` receives the new list of workers. If it raises UserError, it must have changed nothing. `report` receives an
-    error message, or None once the file is valid again.
+    error message, or None once the file is valid again. While `needs_retry` holds, an unchanged file is applied again.
     """
 
     def __init__(
@@ -90,11 +92,13 @@ class WorkersWatch:
         apply: Callable[[Sequence[WorkerLine]], None],
         report: Callable[[str | None], None],
         period_s: float = PERIOD_S,
+        needs_retry: Callable[[], bool] = lambda: False,
     ) -> None:
         """Set up the watch. `seen` is the file's content when it was first read."""
         self._path = path
         self._apply = apply
         self._report = report
+        self._needs_retry = needs_retry
         self._last_handled_read: bytes | str = seen
         self._last_read: bytes | str = seen
         self._period_s = period_s
@@ -125,7 +129,7 @@ class WorkersWatch:
             content_or_error = str(error)
         if content_or_error != self._last_read:
             self._last_read = content_or_error  # perhaps half written
-        elif content_or_error != self._last_handled_read:
+        elif content_or_error != self._last_handled_read or self._needs_retry():
             self._last_handled_read = content_or_error
             self._apply_read(content_or_error)
 

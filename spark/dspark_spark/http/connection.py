@@ -247,7 +247,8 @@ class LimitedConnection(HttpToolsProtocol):
         _cancel(self._write_timer)
 
     def send_400_response(self, msg: str) -> None:
-        self._refuse(bad_request("the request is not valid HTTP/1.1", None, "invalid_http"))
+        message = "the request is not valid HTTP/1.1: check its syntax, and that it has exactly one Host header"
+        self._refuse(bad_request(message, None, "invalid_http"))
 
     @property
     def _is_pipelined(self) -> bool:

@@ -232,6 +232,7 @@ def test_an_edit_reaches_the_pool_and_a_bad_one_is_shown(tiny_pair: TinyPair, tm
         ("tcp://127.0.0.1:10\nx!\n", "line 2"),
         ("tcp://127.0.0.1:10\ntls+tcp://127.0.0.1:11\n", "TLS certificates"),
         ("tcp://127.0.0.1:10 /nonexistent\n", "config.json"),
+        ("tcp://127.0.0.1:10 ~checkpoints/v2\n", "~checkpoints"),
     ]:
         assert after(text) == ["tcp://127.0.0.1:10"]
         assert words in (pool.last_error or "")
@@ -275,7 +276,7 @@ def test_a_checkpoint_that_is_lost_at_the_start_blocks_no_other_line(tiny_pair, 
     assert str(other) in pool.trouble
 
     (tmp_path / lost_file).rename(other / lost_file)
-    assert edit(canary_line) == ["tcp://127.0.0.1:8"]
+    assert sorted(edit(path.read_text())) == ["tcp://127.0.0.1:10", "tcp://127.0.0.1:8"]
     assert pool.trouble is None
     pool.close()
 

@@ -212,13 +212,16 @@ async def test_a_group_restarts_with_its_first_pool_when_the_canarys_files_are_g
 
 
 @simulated
-async def test_a_canary_that_is_listed_first_does_not_become_the_groups_own_drafter(cluster):
-    verifier = await launch(cluster)
-    sorted_file = with_canary("/old", "/new")
-    sorted_file["groups"]["main"]["workers"].sort()
-    assert await cluster.apply(**sorted_file) == ""
+async def test_deleting_the_lost_first_drafter_of_a_group_that_is_down_replaces_the_group(cluster):
+    verifier = Verifier(cluster.a)
+    canary_first = with_canary("/old", "/new")
+    canary_first["groups"]["main"]["workers"].sort()
+    await cluster.launch(**canary_first)
     verifier.deleted.add("/new")
-    assert (await crash_group(cluster)).is_alive
+    assert not (await crash_group(cluster)).is_alive
+    assert await cluster.apply(**fields("/old")) == ""
+    assert cluster.a.group.is_alive
+    assert verifier.drafter == "/old"
 
 
 @simulated
