@@ -31,6 +31,7 @@ from dspark.bench.runner import BenchArm, BenchRunner
 from dspark.bench.serial_time import pass_logs
 from dspark.bench.speculation import BenchOptions
 from dspark.errors import UserError
+from dspark.process.files.user_folders import expand_home
 from dspark.process.output import tables
 
 THIS = "this"
@@ -60,7 +61,7 @@ _FIGURES: dict[str, tuple[str, Callable[[Repetition], tuple[float, float]]]] = {
 
 def other_build(path: Path) -> Path:
     """Return the `dspark` executable at `path`, which may be an environment or a checkout. Raises UserError."""
-    path = path.expanduser().absolute()
+    path = expand_home(path).absolute()
     for file in (path, path / "bin/dspark", path / ".venv/bin/dspark"):
         if os.path.isfile(file) and os.access(file, os.X_OK):
             return file

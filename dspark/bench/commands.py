@@ -12,6 +12,7 @@ from dspark.bench.options import progress
 from dspark.bench.plan_command import bench_plan
 from dspark.bench.report_command import bench_report
 from dspark.bench.spec_command import bench_spec
+from dspark.process.files.user_folders import expand_home
 from dspark.random_models.published_sizes import MODELS
 
 
@@ -44,7 +45,7 @@ def bench_random_model(
     """Write a GGUF with the sizes of a published model and random weights, to measure speed without a download."""
     from dspark.random_models import random_gguf
 
-    file = output.expanduser()
+    file = expand_home(output)
     sizes = random_gguf.published_sizes_of(name, layers, ngram_rows)
     random_gguf.write(file, sizes, mix.upper(), progress, hollow=hollow)
     typer.echo(f"wrote {file}, {file.stat().st_size / 1e9:.2f} GB")

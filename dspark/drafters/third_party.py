@@ -15,6 +15,7 @@ from dspark.models.config import DecoderConfig, ModelConfigError, TargetSizes
 from dspark.models.engines.engine import ModelEngineOptions
 from dspark.models.engines.footprint import Footprint
 from dspark.models.files.weight_files import is_gguf
+from dspark.process.files.user_folders import expand_home
 from dspark.targets.outline import TargetOutline
 from dspark_proto import FINAL_NORM, Compatibility, Dtype
 from dspark_proto.facts_file import facts_from_file
@@ -90,12 +91,12 @@ class ThirdPartySpec(Struct, frozen=True):
 
 
 def claims(where: str) -> bool:
-    path = Path(where).expanduser()
+    path = expand_home(where)
     return not path.is_dir() and not is_gguf(path) and (path.is_file() or path.suffix == ".json")
 
 
 def read(where: str, target: DecoderConfig | TargetSizes) -> ThirdPartySpec:
-    path = Path(where).expanduser()
+    path = expand_home(where)
     try:
         spec = ThirdPartySpec(path, facts_from_file(path).compatibility)
     except ValueError as error:

@@ -55,6 +55,7 @@ from dspark.models.files.weight_files import (
 from dspark.models.text import readout
 from dspark.models.text.tokenizer_files import COMPAT_FOLDER, COMPAT_TOKENIZER, tokenizer_file
 from dspark.process.files import shared_files
+from dspark.process.files.user_folders import expand_home
 
 NAME = model_names.HUB_NAME
 METADATA_FILES = [
@@ -205,7 +206,7 @@ class LocatedModel:
 
 def locate_drafter(where: str | Path, check: Check | None = None) -> LocatedModel:
     """Find a drafter. A path such as `run/checkpoint` is not looked up on the hub if the folder `run` exists."""
-    path = Path(where).expanduser()
+    path = expand_home(where)
     return LocatedModel(path) if path.parent.is_dir() else locate(str(where), _DRAFTER, check)
 
 

@@ -40,6 +40,7 @@ from dspark.models.files.weight_files import (
 )
 from dspark.models.text.tokenizer_files import COMPAT_TOKENIZER
 from dspark.process.files import shared_files
+from dspark.process.files.user_folders import expand_home
 
 logger = logging.getLogger(__name__)
 
@@ -258,7 +259,7 @@ def _is_untagged_hub_name(where: str) -> bool:
 
 def read_model_config(where: str, revision: str | None = None) -> dict[str, Any]:
     """Return the config.json of a directory or of ORG/NAME, from the cache if possible. Raises ModelConfigError."""
-    folder = Path(where).expanduser()
+    folder = expand_home(where)
     cached = None if stores.names_path(where) else versions.find_checkpoint(where, revision)
     if cached is not None and (cached / "config.json").is_file():
         folder = cached

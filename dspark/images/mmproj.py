@@ -20,6 +20,7 @@ from dspark.hub.hub_api import CommitListing
 from dspark.models.config import ModelConfigError
 from dspark.models.files.gguf_container import GgufContainer
 from dspark.models.files.weight_files import visible_files
+from dspark.process.files.user_folders import expand_home
 from dspark.targets.source import GgufSource, LocatedTarget
 
 _MMPROJ_WORD = "mmproj"
@@ -49,7 +50,7 @@ class Mmproj(Struct, frozen=True):
 
 def open_named(path: Path) -> Mmproj:
     """Return the file that the user has named. Raises ModelConfigError unless it holds an image encoder."""
-    path = path.expanduser()
+    path = expand_home(path)
     if not path.is_file():
         raise ModelConfigError(f"--mmproj {path}: there is no such file: name the GGUF of the model's image encoder")
     if not _has_vision_tower(GgufContainer(path)):

@@ -5,7 +5,6 @@ They come from its `generation_config.json`, or for a GGUF from its metadata and
 
 import re
 from collections.abc import Mapping
-from pathlib import Path
 from typing import Any, Final
 
 import numpy as np
@@ -15,6 +14,7 @@ from dspark.hub import hub, model_names
 from dspark.models.config import read_json
 from dspark.models.files.gguf_container import GgufContainer
 from dspark.models.files.weight_files import is_gguf
+from dspark.process.files.user_folders import expand_home
 
 AUTO: Final = "auto"
 NO_MODEL_DEFAULTS: Final = "vllm"
@@ -53,7 +53,7 @@ def generation_config(choice: str, target: str, gguf: GgufContainer | None = Non
         return {}
     if choice == AUTO and target == "embedded":
         return EMBEDDED_SAMPLING
-    path = hub.locate(target).download() if choice == AUTO else Path(choice).expanduser()
+    path = hub.locate(target).download() if choice == AUTO else expand_home(choice)
     if choice == AUTO and is_gguf(path):
         return _read_gguf_defaults(gguf or GgufContainer(path)) | read_ollama_parameters(target)
     if (file := path / FILE).is_file():

@@ -23,6 +23,7 @@ from dspark.models.files.weight_files import weight_files
 from dspark.models.segments import Target
 from dspark.models.text.tokenizer import ChatTokenizer
 from dspark.parallel.group import RankGroup
+from dspark.process.files.user_folders import expand_home
 from dspark.process.installation import packages
 from dspark.startup.memory_use import CacheShape
 from dspark.startup.pair import ModelPair
@@ -184,7 +185,7 @@ def _open_weightless_parts(pair: ModelPair, settings: SparkSettings, prefix_file
     prefix_files = None
     if (prefix_folder := settings.model.prefix_cache_dir) is not None:
         capacity_bytes = int(settings.model.prefix_cache_dir_gib * 2**30)
-        prefix_files = PrefixFiles(prefix_folder.expanduser(), capacity_bytes, prefix_files_digest)
+        prefix_files = PrefixFiles(expand_home(prefix_folder), capacity_bytes, prefix_files_digest)
     draft_source, watch = _connect_drafters(settings, drafter, pair.outline, tokenizer) if drafter else (None, None)
     return _WeightlessParts(tokenizer, drafter, lookup, answers, prefix_files, draft_source, watch)
 

@@ -17,6 +17,7 @@ import torch
 from torch import Tensor
 
 from dspark.errors import UserError
+from dspark.process.files.user_folders import expand_home
 from dspark_vllm import recording
 from dspark_vllm.download import StepDownload
 from dspark_vllm.recording import LONGEST_TEXT, NO_ANCHOR, RecordingHeader
@@ -39,7 +40,7 @@ def recording_path(options: Mapping[str, Any] | None) -> Path:
     """Return the recording's path from `speculator_options`. Raises UserError."""
     if not options or list(options) != ["file"] or not isinstance(options["file"], str) or not options["file"]:
         raise UserError('dspark_record takes one option: give "speculator_options": {"file": "PATH"}')
-    return Path(options["file"]).expanduser()
+    return expand_home(options["file"])
 
 
 class Recorder:

@@ -177,6 +177,11 @@ def test_nothing_deserialises_foreign_code(path: Path) -> None:
 
 
 @holds_for(SOURCES)
+def test_a_misspelt_home_folder_raises_no_runtime_error(path: Path) -> None:
+    assert path.name == "user_folders.py" or ".expanduser()" not in path.read_text("utf-8"), "use `expand_home`"
+
+
+@holds_for(SOURCES)
 def test_no_child_process_imports_from_the_working_directory(path: Path) -> None:
     """Without `-P`, a `typer.py` that lies there would run in place of the library."""
     commands = (ast.unparse(n) for n in nodes(parsed(path), ast.List) if n.elts and type(n.elts[0]) is ast.Attribute)

@@ -15,6 +15,7 @@ from dspark.app import console
 from dspark.app.chat import piped_text, typed_paths
 from dspark.app.chat.attachment_store import compute_digest
 from dspark.errors import UserError
+from dspark.process.files.user_folders import expand_home
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,12 +70,12 @@ def read_image(path: Path) -> AttachedImage:
 
     _refuse_folder(path)
     try:
-        with path.expanduser().open("rb") as file_handle:
+        with expand_home(path).open("rb") as file_handle:
             image_bytes = file_handle.read(MAX_FILE_BYTES + 1)
         media_type = check_file(image_bytes)
     except OSError as error:
         raise UserError(f"the image {path} cannot be read: {error.strerror}") from None
-    except (ImageError, ValueError, RuntimeError) as error:  # the last two: a null character, or an unknown `~user`
+    except (ImageError, ValueError) as error:  # the second is for a null character
         raise UserError(f"the image {path} cannot be used: {error}") from None
     return AttachedImage(real_path(path), f"data:{media_type};base64,{base64.b64encode(image_bytes).decode()}")
 
@@ -100,11 +101,11 @@ def read_text_files(paths: Sequence[Path], encoding: str | None) -> list[TextFil
 def _read_text(path: Path, encoding: str | None) -> str:
     _refuse_folder(path)
     try:
-        with path.expanduser().open("rb") as file:
+        with expand_home(path).open("rb") as file:
             raw = file.read(piped_text.MAX_INPUT_BYTES + 1)
     except OSError as error:
         raise UserError(f"the file {path} cannot be read: {error.strerror}") from None
-    except (ValueError, RuntimeError) as error:  # a null character, or an unknown `~user`
+    except ValueError as error:  # a null character
         raise UserError(f"the file {path} cannot be read: {error}") from None
     return piped_text.decode(raw, encoding, source=f"the file {path}")
 

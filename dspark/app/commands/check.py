@@ -14,6 +14,7 @@ import typer
 from dspark.app.options import binding
 from dspark.app.serving import link_keys
 from dspark.errors import UserError
+from dspark.process.files.user_folders import expand_home
 from dspark.startup.settings import LinkOptions, common
 
 if TYPE_CHECKING:
@@ -70,7 +71,7 @@ def _load_replay(path: Path) -> Callable[[WorkerCheckReport, Security], None]:
     from dspark.app.diagnostics.replay import replay
     from dspark_vllm import recording
 
-    return partial(replay, *recording.read(path.expanduser()))
+    return partial(replay, *recording.read(expand_home(path)))
 
 
 def _describe_expected_models(

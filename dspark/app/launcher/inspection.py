@@ -52,6 +52,7 @@ from dspark.models.files.target_source import TargetSource
 from dspark.models.files.weight_digests import digest_weights
 from dspark.models.files.weight_files import has_drafter, text_weight_files, weight_files
 from dspark.process.access.api_keys import read_api_keys
+from dspark.process.files.user_folders import expand_home
 from dspark.process.hardware import nvidia
 from dspark.process.memory.host_memory import free_bytes, memory_limits
 from dspark.startup import admission, memory, steps
@@ -394,7 +395,7 @@ def _inspect_checkpoint(name: str, questions: Facts) -> tuple[DrafterSpec, Facts
 
 def _inspect_key_file(flag: str, name: str, salt: str, kind: str) -> Facts:
     """Check the key file that `flag` names, and return any digest or warning. Raises UserError."""
-    path = Path(name).expanduser()
+    path = expand_home(name)
     if not path.is_file():
         raise UserError(NO_SUCH_FILE)
     if flag == "--secret-file":

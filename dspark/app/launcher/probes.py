@@ -8,13 +8,13 @@ import hashlib
 import http.client
 import json
 import socket
-from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
 
 from dspark.errors import UserError
 from dspark.process import http_client
 from dspark.process.access import api_keys
+from dspark.process.files.user_folders import expand_home
 
 CONNECT_TIMEOUT_S = 5.0
 UNREADABLE_KEYS = "unreadable"
@@ -37,7 +37,7 @@ def http_get(url: str, route: str, timeout_s: float) -> tuple[int, Any]:
 
 def read_plaintext_key(file: str) -> str | None:
     """Return the file's first API key that is not a hash."""
-    keys = api_keys.read_api_keys(Path(file).expanduser())
+    keys = api_keys.read_api_keys(expand_home(file))
     return next((key for key in keys if not key.startswith("sha256:")), None)
 
 
@@ -48,7 +48,7 @@ def fingerprint_keys(key_file: str | None, salt: str) -> str:
     """
     try:
         if key_file:
-            digests = api_keys.key_digests(api_keys.read_api_keys(Path(key_file).expanduser()))
+            digests = api_keys.key_digests(api_keys.read_api_keys(expand_home(key_file)))
         else:
             digests = api_keys.key_digests(filter(None, [api_keys.read_key_variable()]))
     except api_keys.NoKeyError:

@@ -21,6 +21,7 @@ from dspark.errors import UserError
 from dspark.models.engines import register
 from dspark.models.engines.engine import AUTO, LLAMA, PACKED, ModelEngineOptions
 from dspark.process.access.api_keys import read_api_keys
+from dspark.process.files.user_folders import expand_home
 from dspark.startup.settings import LinkOptions, ModelOptions
 
 NO_SUCH_FILE = "no such file on this host: give the path of a file, never the secret itself"
@@ -85,7 +86,7 @@ def _engine_options(service: ServiceSpec) -> ModelEngineOptions:
 
 def check_key_files(names: Mapping[str, str], directory: Path = Path()) -> None:
     """Read the key files as a start will, or raise UserError. `names` maps flags to paths relative to `directory`."""
-    paths = {flag: directory / Path(name).expanduser() for flag, name in names.items()}
+    paths = {flag: directory / expand_home(name) for flag, name in names.items()}
     for flag, path in paths.items():
         if not path.is_file():
             raise UserError(f"{flag}: {NO_SUCH_FILE}")
@@ -104,7 +105,7 @@ def check_generation_config(config_option: str, target: str | None, directory: P
     from dspark.targets.generation_config import AUTO, NO_MODEL_DEFAULTS, generation_config
 
     if config_option not in (AUTO, NO_MODEL_DEFAULTS):
-        config_option = str(directory / Path(config_option).expanduser())
+        config_option = str(directory / expand_home(config_option))
     elif target in (None, "embedded"):
         return
     if generation_config(config_option, target or ""):  # else the endpoint's models need not be imported
@@ -224,10 +225,10 @@ def _check_files(cluster: ClusterSpec, service: ServiceSpec, target: str | None)
         if template:
             flags.append("--chat-template-file")
         return [flag[2:].replace("-", "_") for flag in flags]
-    directory = Path(cluster.hosts[service.placements[0][0]].directory).expanduser()
+    directory = expand_home(cluster.hosts[service.placements[0][0]].directory)
     check_key_files(keys, directory)
     if template:
-        endpoints.read_chat_template(directory / Path(template).expanduser())
+        endpoints.read_chat_template(directory / expand_home(template))
     if service.kind == SPARK:
         check_generation_config(choice, target, directory, service.option("--override-generation-config"))
     return []
@@ -252,7 +253,7 @@ def _local_name(cluster: ClusterSpec, host: str, name: str) -> str | None:
         except UserError:
             return name if is_local else None
         return name
-    path = Path(cluster.hosts[host].directory).expanduser() / Path(name).expanduser()
+    path = expand_home(cluster.hosts[host].directory) / expand_home(name)
     if is_local and not path.exists() and not Path(name).exists() and hub.on_disk(name):
         return name
     if is_local and not path.exists():

@@ -6,8 +6,9 @@ snapshot. A local file may be moved or replaced too, so `kept_files` keeps it op
 """
 
 from collections.abc import Sequence
-from pathlib import Path
 from typing import TYPE_CHECKING
+
+from dspark.process.files.user_folders import expand_home
 
 if TYPE_CHECKING:
     from dspark.startup.speculative import ResolvedDrafter
@@ -44,7 +45,7 @@ def keep_drafter(drafter: ResolvedDrafter) -> None:
     from dspark.models.files.weight_files import is_gguf
 
     _, model = _split_method(of_drafter(drafter))
-    path = Path(model).expanduser()
+    path = expand_home(model)
     if is_gguf(path) or (path / "config.json").is_file():
         kept_files.keep(path)
 

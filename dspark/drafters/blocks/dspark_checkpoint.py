@@ -26,6 +26,7 @@ from dspark.models.engines.footprint import Footprint
 from dspark.models.engines.shares import RankShare
 from dspark.models.files import safetensors_file
 from dspark.models.files.weight_digests import file_digest
+from dspark.process.files.user_folders import expand_home
 from dspark.targets.outline import TargetOutline, tensor_filter
 from dspark_proto import Compatibility
 
@@ -119,7 +120,7 @@ class CheckpointSpec:
 
 
 def claims(where: str) -> bool:
-    return Path(where).expanduser().is_dir()
+    return expand_home(where).is_dir()
 
 
 def read(where: str, target: DecoderConfig | TargetSizes, method: str = METHOD) -> CheckpointSpec:

@@ -26,6 +26,7 @@ from dspark.models.config import DecoderConfig, ModelConfigError, TargetSizes
 from dspark.models.engines.engine import PACKED, ModelEngineOptions
 from dspark.models.engines.footprint import Footprint
 from dspark.models.files.weight_files import has_drafter
+from dspark.process.files.user_folders import expand_home
 from dspark.targets.outline import SourceOutline, TargetOutline, weights_identity
 from dspark.targets.source import EMBEDDED
 from dspark_proto import Compatibility
@@ -85,7 +86,7 @@ def inside(target_name: str, revision: str | None = None, outline: TargetOutline
 
     `revision` applies to a model on the hub. `outline` is the target's model stub, if the caller has opened it.
     """
-    where = f"{target_name}@{revision}" if revision and not Path(target_name).expanduser().exists() else target_name
+    where = f"{target_name}@{revision}" if revision and not expand_home(target_name).exists() else target_name
     name_or_path = str(outline.path) if isinstance(outline, SourceOutline) else where
     return where if target_name != EMBEDDED and claims(name_or_path) else None
 

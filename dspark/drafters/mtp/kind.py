@@ -26,6 +26,7 @@ from dspark.models.files.gguf_source import GgufFile
 from dspark.models.files.tensor_names import OUTSIDE_LAYERS
 from dspark.models.files.weight_files import is_gguf
 from dspark.models.segments import FINAL_NORM
+from dspark.process.files.user_folders import expand_home
 from dspark.targets.outline import TargetOutline, open_outline
 from dspark_proto import Compatibility
 
@@ -93,7 +94,7 @@ class MtpSpec(Struct, frozen=True):
 
 def head_location(target_name: str, revision: str | None = None) -> str:
     """Return the value of `--drafter` that names a target's head. `revision` applies to a model on the hub."""
-    is_local = Path(target_name).expanduser().exists()
+    is_local = expand_home(target_name).exists()
     return PREFIX + (f"{target_name}@{revision}" if revision and not is_local else target_name)
 
 
@@ -103,7 +104,7 @@ def builtin_head_spec(target_name: str, target: TargetOutline, revision: str | N
 
 
 def claims(where: str) -> bool:
-    path = Path(where).expanduser()
+    path = expand_home(where)
     if "mtp" in where.lower() and is_gguf(path):  # Checking the name first avoids reading most headers.
         with suppress(ModelConfigError):
             return companion.is_companion(GgufFile(path))

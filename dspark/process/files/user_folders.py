@@ -27,3 +27,8 @@ def user_folder(kind: FolderKind, *, needs_home: bool = False) -> Path:
     base = os.environ.get(variable) or default
     expanded = Path(base).expanduser() if needs_home else Path(os.path.expanduser(base))
     return expanded / "dspark"
+
+
+def expand_home(path: str | Path) -> Path:
+    """Replace a leading `~` or `~user`. An unknown user stays in the path, where `Path.expanduser` would raise."""
+    return Path(os.path.expanduser(path))

@@ -11,13 +11,13 @@ The file is read once a second. A change counts only when two reads in a row agr
 file before it writes it. An invalid file changes nothing, and is reported once.
 """
 
-import os
 import threading
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
 from dspark.errors import UserError
+from dspark.process.files.user_folders import expand_home
 from dspark_proto.transports import TransportError, settings_files
 from dspark_proto.transports.endpoint import check_peer, completed
 from dspark_proto.transports.inproc import IN_PROCESS
@@ -70,8 +70,7 @@ def parse(raw: bytes, path: Path) -> tuple[WorkerLine, ...]:
         written_address, *directory = line.text.split(maxsplit=1)
         if (address := completed(written_address)) in workers_by_address:
             raise UserError(f"{where} {address} is there twice: keep one of the lines")
-        # `Path.expanduser` would raise RuntimeError for a misspelt `~name`.
-        drafter = path.absolute().parent / os.path.expanduser(directory[0]) if directory else None
+        drafter = path.absolute().parent / expand_home(directory[0]) if directory else None
         workers_by_address[address] = WorkerLine(address, drafter, where)
     if len(workers_by_address) > WORKERS_MAX:
         raise UserError(f"--workers-file {path}: {len(workers_by_address)} workers: name at most {WORKERS_MAX}")

@@ -220,6 +220,7 @@ async def test_deleting_the_lost_first_drafter_of_a_group_that_is_down_replaces_
     verifier.deleted.add("/new")
     assert not (await crash_group(cluster)).is_alive
     assert await cluster.apply(**fields("/old")) == ""
+    assert "replace main (drafter)" in cluster.log
     assert cluster.a.group.is_alive
     assert verifier.drafter == "/old"
 
