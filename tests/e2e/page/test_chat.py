@@ -228,6 +228,8 @@ def test_the_gain_of_copies_is_called_so(page):
 def test_a_sampled_answer_is_the_same_without_and_with_drafts(page):
     page.fill("#temperature", "1")
     assert "tokens/s" in send(page, "hello", 40)
+    # With a random seed, the answer may end before any draft is accepted.
+    page.evaluate("() => { crypto.getRandomValues = (values) => values.map((_, index) => 26 + index); }")
     page.click(".again")
     assert "The text is the same" in page.inner_text(".verdict:has(b)")
     alone, drafted = (page.locator(".texts .answer").nth(index) for index in (0, 1))
