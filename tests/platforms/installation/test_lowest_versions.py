@@ -14,7 +14,9 @@ REQUIREMENTS = [
 ]
 
 
-@pytest.mark.parametrize(("name", "broken_version"), [("jinja2", "3.1.5"), ("typer", "0.18.0"), ("chardet", "6.0.0")])
+@pytest.mark.parametrize(
+    ("name", "broken_version"), [("jinja2", "3.1.5"), ("typer", "0.18.0"), ("chardet", "6.0.0"), ("msgspec", "0.21.1")]
+)
 def test_unfit_releases_are_not_admitted(name, broken_version):
     (requirement,) = [one for one in REQUIREMENTS if one.name == name]
     assert broken_version not in requirement.specifier
