@@ -5,6 +5,7 @@ Neither library is a dependency of dspark, so each is imported where it is used.
 
 import copy
 import shutil
+from unittest import mock
 
 import torch
 from safetensors.torch import load_file
@@ -68,8 +69,10 @@ def _write_compressed_tensors(model, layout, directory):
 
 
 def _write_modelopt(model, layout, directory):
-    import modelopt.torch.quantization as quantization
-    from modelopt.torch.export import export_hf_checkpoint
+    # ModelOpt 0.49 decorates one function with TorchScript, which torch 2.16 lacks. It also works uncompiled.
+    with mock.patch.object(torch.jit, "script", lambda function: function, create=True):
+        import modelopt.torch.quantization as quantization
+        from modelopt.torch.export import export_hf_checkpoint
 
     recipe = copy.deepcopy(getattr(quantization, RECIPES[layout]))
     if layout == "modelopt-mixed":  # as NVIDIA's Qwen3.6: attention in FP8, and the MLPs and the LM head in NVFP4
