@@ -466,8 +466,11 @@ def main() -> None:
     """Runs the dspark command of `sys.argv` on a machine with eight cards."""
     link.connect()  # as `dspark.cli` does, or a parent would never learn that this process is ready
     from dspark.app import cli
+    from dspark.app.instances import head_start
     from dspark.app.serving import cores
 
+    if head_start.is_waiting_child(sys.argv[1:]):
+        sys.argv[2:] = head_start.receive_arguments(sys.argv[1])
     spawn = subprocess.Popen.__init__
 
     def spawn_on_device(self: Any, words: Any, *args: Any, **kwargs: Any) -> None:
@@ -480,7 +483,8 @@ def main() -> None:
         torch.set_num_threads(placement.threads)
 
     spawning = mock.patch.object(subprocess.Popen, "__init__", spawn_on_device)
-    with spawning, mock.patch.object(cores, "prepare", prepare), FakeCuda(devices=8) as gpu:
+    without_nccl = mock.patch.object(torch.distributed, "is_nccl_available", return_value=False)  # CUDA builds have it
+    with spawning, without_nccl, mock.patch.object(cores, "prepare", prepare), FakeCuda(devices=8) as gpu:
         try:
             cli.main()
         finally:

@@ -255,7 +255,8 @@ def test_on_the_mock_a_crash_and_a_hang_cost_no_other_result(tmp_path):
 
     target = write_target_with_mtp_head(tmp_path / "secret-model")
     options = ("--device", "cuda", "--target", str(target))
-    report = start_report(tmp_path, "tests.lab.fake_cuda", *options, crash="experts", hang="recurrent_layers")
+    faults = {"crash": "check_experts", "hang": "check_recurrent_layers"}
+    report = start_report(tmp_path, "tests.lab.fake_cuda", *options, **faults)
     page = read_page_with_crash_and_hang(report, tmp_path)
     assert "| torch, cuda:7 |" in page
     assert "secret-model" not in page

@@ -39,7 +39,7 @@ CRASH_IN_VECTOR_KERNELS = """
 import os
 from dspark.models.engines.packed.weights import Panels
 pack = Panels._pack
-Panels._pack = lambda self, *arguments: os.abort() if self.code else pack(self, *arguments)
+Panels._pack = lambda self, *arguments: os.abort() if self.instruction_set_id else pack(self, *arguments)
 """
 MISREAD_LAYOUT = """
 from dspark.models.families.llama import FAMILY
