@@ -73,6 +73,7 @@ def variables(tmp_path_factory):
     llama_wheel = Path(call(sys.executable, ROOT / ".ci" / "llama_wheel.py", cwd=place).splitlines()[-1])
     write_index(place / "llama" / "cpu", "llama-cpp-python", llama_wheel)
     found = {"TOOLS": str(place), "DSPARK_LLAMA_INDEX": (place / "llama").as_uri(), "UV_PYTHON_DOWNLOADS": "never"}
+    found["UV_PYTHON"] = os.path.realpath(sys.executable)  # the system's Python may be too old, and none is downloaded
     subprocess.run([*pip, "download", "--no-index", "--no-deps", "torch"], cwd=place, capture_output=True)
     for wheel in place.glob("torch-*.whl"):  # pip has found one on this disk, where uv would not look
         write_index(place / "torch", "torch", wheel)
