@@ -24,7 +24,7 @@ CHAT_TEMPLATE = (
 )
 LONG_CONTEXT_TOKENS = 262_144
 """An answer of this length takes many minutes, so it runs until its client leaves."""
-SHORT_CONTEXT_TOKENS = 1024
+SHORT_CONTEXT_TOKENS = 256
 """A conversation fills this within two or three turns."""
 
 DAMAGES = {
