@@ -107,7 +107,9 @@ class Reference:
     def check_answer(self, model, expected, outcome, token_count):
         """Check that the right version of the right model has given the whole answer, or that none could."""
         if outcome.text is None:
-            assert expected.may_fail, f"{model.name} is intact, but has not answered: {outcome.details}"
+            # A single question is refused if the model would not see the whole resumed conversation.
+            is_full = model.context_tokens == SHORT_CONTEXT_TOKENS and "conversation does not fit" in outcome.details
+            assert expected.may_fail or is_full, f"{model.name} is intact, but has not answered: {outcome.details}"
             return
         authors = [other for other in self.models.values() if set(outcome.text) & set(other.letters)]
         assert authors == [model], f"another model has answered for {model.name}: {outcome}"
