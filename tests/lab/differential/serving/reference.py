@@ -54,6 +54,11 @@ class Outcome:
     text: str | None
     details: str
 
+    @property
+    def is_context_full(self):
+        """Whether a running model has refused a single question, because its resumed conversation does not fit."""
+        return "conversation does not fit" in self.details
+
 
 @dataclass(frozen=True)
 class Expectation:
@@ -107,8 +112,7 @@ class Reference:
     def check_answer(self, model, expected, outcome, token_count):
         """Check that the right version of the right model has given the whole answer, or that none could."""
         if outcome.text is None:
-            # A single question is refused if the model would not see the whole resumed conversation.
-            is_full = model.context_tokens == SHORT_CONTEXT_TOKENS and "conversation does not fit" in outcome.details
+            is_full = model.context_tokens == SHORT_CONTEXT_TOKENS and outcome.is_context_full
             assert expected.may_fail or is_full, f"{model.name} is intact, but has not answered: {outcome.details}"
             return
         authors = [other for other in self.models.values() if set(outcome.text) & set(other.letters)]

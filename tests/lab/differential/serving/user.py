@@ -371,7 +371,8 @@ class User:
         """Check an answer, and the evictions that it has caused."""
         self.reference.check_answer(model, expected, outcome, token_count)
         loaded_names = self._wait_for_idle_gateway()
-        self.reference.check_evictions(model, outcome.text is not None, loaded_names, self.limits.models_max)
+        has_answered = outcome.text is not None or outcome.is_context_full
+        self.reference.check_evictions(model, has_answered, loaded_names, self.limits.models_max)
         self.reference.note_loaded(loaded_names)
 
     def _ask_gateway(self, name, model, reads_card):
