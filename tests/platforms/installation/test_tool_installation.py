@@ -146,10 +146,9 @@ def test_the_first_days(manager, variables, hub, tmp_path):  # noqa: F811
 
     write_gguf(shell.home / "gemma2.gguf")
     assert "no NVIDIA GPU" in shell.run(f"dspark serve {MODEL} --device cuda --port 0", status=2).stderr
-    (shell.home / "text.txt").write_text("The quick brown fox jumps over the lazy dog.")
     needs_llama = "dspark run gemma2.gguf 'Say something.' --max-tokens 2 >/dev/null"
     needs_embedded = "dspark doctor embedded"
-    needs_torch = "dspark bench perplexity --dtype bf16 --text text.txt"
+    needs_torch = "dspark serve -d embedded --dtype bf16 --port 0 && dspark stop"
     for line in (needs_llama, needs_embedded, needs_torch):
         shell.follow_remedy(line)
     shell.run(re.search("dspark install plots", shell.run("dspark doctor | grep matplotlib").stdout)[0])
@@ -160,7 +159,7 @@ def test_the_first_days(manager, variables, hub, tmp_path):  # noqa: F811
     shell.run(f"{manager} upgrade dspark-cpu")
     assert shell.run("dspark --version").stdout == "dspark 99.0\n"
     shell.run(needs_llama)
-    shell.run(needs_torch)  # with the embedded model
+    shell.run(needs_torch)
     assert "already installed" in shell.run("dspark install plots").stderr
 
     shell.run("dspark ls")
