@@ -121,7 +121,7 @@ def test_arms_that_had_other_prompts_are_not_compared():
 def test_the_page_gets_the_table_and_keeps_its_other_text(run, tmp_path):
     page = tmp_path / "page.md"
     page.write_text(PAGE.read_text("utf-8"), "utf-8")
-    outcome, _ = run("--minutes", 0, "--page", page)
+    outcome, _ = run("--minutes", 5, "--page", page)
     assert outcome.exit_code == 0, outcome.output
     before, after = (file.read_text("utf-8").split("dspark bench jobs -->") for file in (PAGE, page))
     assert after[::2] == before[::2]
@@ -134,6 +134,12 @@ def test_the_manual_shows_the_committed_result():
     published = ROOT / "docs/images/jobs.json"
     filled = report.fill_page(PAGE, read_results(published), published.with_suffix(".svg"))
     assert PAGE.read_text("utf-8") == filled, "run `dspark bench jobs` with --page"
+
+
+def test_a_job_with_few_repetitions_is_not_in_the_published_picture(run, tmp_path):
+    _, results = run("--minutes", 0)
+    with pytest.raises(UserError, match="no job has 5 repetitions"):
+        report.fill_page(PAGE, results, tmp_path / "jobs.svg")
 
 
 def test_a_trial_is_not_published(run, tmp_path):

@@ -70,9 +70,10 @@ def bench_jobs(
                     write_results(results, result_file)
     if results:
         typer.echo(f"{tables.as_columns(report.list_rows(results), str.ljust)}\n\n{report.describe_run(results)}")
-        report.draw(results, picture)
     if page:
         page.write_text(report.fill_page(page, results, picture), "utf-8")
+    if results:
+        report.draw(report.select_for_picture(results) if page else results, picture)
     if failed_jobs:
         progress(f"these jobs failed: {', '.join(failed_jobs)}")
         raise typer.Exit(1)

@@ -32,11 +32,18 @@ _LEGEND = (
 )
 _ROW_HEIGHT_INCHES = 0.25
 _CAPTION_CHARACTERS = 130
+PICTURE_REPETITIONS = 5
+"""The repetitions that a job needs to be in the published picture, which the README shows without the table."""
 Results = Mapping[str, JobResult]
 
 
 def _pair_with_jobs(results: Results) -> list[tuple[Job, JobResult]]:
     return [(job, results[job.name]) for job in JOBS if job.name in results]
+
+
+def select_for_picture(results: Results) -> Results:
+    """Return the jobs that the published picture shows."""
+    return {name: result for name, result in results.items() if len(result.arms[OWN].seconds) >= PICTURE_REPETITIONS}
 
 
 def list_rows(results: Results) -> tables.Rows:
@@ -118,7 +125,9 @@ def fill_page(page: Path, results: Results, picture: Path) -> str:
     text = page.read_text("utf-8")
     if not _GENERATED_PART.search(text):
         raise UserError(f"{page} lacks the comments between which the table belongs: see docs/reference/benchmarks.md")
-    speedups = [result.speedup(result.peer)[0] for result in results.values()]
+    speedups = [result.speedup(result.peer)[0] for result in select_for_picture(results).values()]
+    if not speedups:
+        raise UserError(f"no job has {PICTURE_REPETITIONS} repetitions: measure --again, with more --minutes")
     summary = (
         f"Over {len(speedups)} jobs, dspark is {min(speedups):.2f} to {max(speedups):.2f} times as fast as the peer."
     )
