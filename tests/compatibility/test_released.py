@@ -79,7 +79,9 @@ def test_a_capture_replays_with_the_same_answers():
 
 def test_a_workers_file_names_the_same_workers():
     lines = workers_file.parse((RELEASED / "workers.txt").read_bytes(), Path("workers.txt"))
-    assert [[line.address, str(line.drafter)] for line in lines] == OFFERED["workers"]
+    # The recording has each directory relative to the working directory.
+    found = [[line.address, str(line.drafter and line.drafter.relative_to(Path.cwd()))] for line in lines]
+    assert found == OFFERED["workers"]
 
 
 def test_key_files_hold_the_same_keys(tmp_path):
