@@ -52,7 +52,9 @@ class Shell:
 
     def follow_remedy(self, line):
         """Run a command that must be refused, and then the command that its refusal prints."""
-        (remedy,) = re.findall(r"run `(dspark install .*?)`", self.run(line, status=2).stderr)
+        refused = self.run(line, status=2)
+        shown = refused.stderr + refused.stdout  # `serve -d` prints the server's log, with its refusal, as its output
+        (remedy,) = re.findall(r"run `(dspark install .*?)`", shown)
         self.run(remedy)
 
 
