@@ -93,6 +93,8 @@ def list_rule_selectors(prometheus):
 
 def lose_a_stream(user, client):
     """Kill every replica that runs one stream, until the router takes that stream for the cause."""
+    # A replica's last report may still show an earlier request, and killing that replica would move no stream.
+    wait_until(lambda: not list_busy_replicas(user), PATIENCE_S)
     with ThreadPoolExecutor(1) as thread:
         stream = thread.submit(stream_completion, client, 8000, n=64, dspark_speculate=False)
         for crash_count in range(MAX_CRASHES + 1):
