@@ -14,6 +14,7 @@ from typing import Annotated, Any, Literal
 from pydantic import AfterValidator, BaseModel, BeforeValidator, ConfigDict, Field, ValidationError
 
 from dspark.errors import UserError
+from dspark.process.files.user_folders import expand_home
 from dspark.startup.capacity import WORKER_SLOTS
 from dspark_proto.limits import DEADLINE_MS_MAX, POSITION_MAX
 from dspark_proto.transports import CurveFiles, Security, TlsFiles, TransportError
@@ -22,7 +23,7 @@ from dspark_proto.transports.endpoint import completed
 from dspark_proto.transports.security import check_fits, read_private, read_secret
 from dspark_spark.drafting import workers_file
 
-File = Annotated[Path, AfterValidator(Path.expanduser)]
+File = Annotated[Path, AfterValidator(expand_home)]
 _JOINT_OPTIONS = (("curve_secret_key", "curve_server_key"), ("tls_ca", "tls_certificate", "tls_key"))
 """The groups of options that must be given together or not at all."""
 Address = Annotated[str, AfterValidator(completed)]

@@ -37,6 +37,7 @@ WORKER = "tcp://127.0.0.1:7777"
         ({"draft_support": "dense"}, ".draft_support: .*256"),
         ({"tls_ca": "ca.pem"}, ".tls_certificate is missing"),
         ({"secret_file": "nowhere"}, ".secret_file: nowhere"),
+        ({"secret_file": "~nobody-by-that-name/secret"}, ".secret_file: ~nobody-by-that-name"),
         ({"workers": [], "workers_file": "nowhere"}, ".workers_file nowhere"),
     ],
 )

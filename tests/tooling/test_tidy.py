@@ -178,7 +178,8 @@ def test_nothing_deserialises_foreign_code(path: Path) -> None:
 
 @holds_for(SOURCES)
 def test_a_misspelt_home_folder_raises_no_runtime_error(path: Path) -> None:
-    assert path.name == "user_folders.py" or ".expanduser()" not in path.read_text("utf-8"), "use `expand_home`"
+    methods = re.findall(r"(?<!os\.path)\.expanduser\b", path.read_text("utf-8"))
+    assert path.name == "user_folders.py" or methods == [], "use `expand_home`"
 
 
 @holds_for(SOURCES)
