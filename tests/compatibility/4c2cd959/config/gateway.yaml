@@ -1,3 +1,0 @@
-threads: 1
-models:
-  target: {served-model-name: [alias], max-context: 128}
