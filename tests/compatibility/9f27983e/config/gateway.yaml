@@ -1,0 +1,3 @@
+threads: 1
+models:
+  target: {served-model-name: [alias], max-context: 128}

@@ -1,0 +1,13 @@
+engine: llama.cpp
+n-gpu-layers: 20
+tensor-split: 3,1
+n-cpu-moe: 2
+cache-type-k: q8_0
+cache-type-v: q8_0
+flash-attn: on
+threads: 1
+cache-gib: 5
+memory-gib: 6
+lend: yes
+lend-cache-gib: 9
+secret-file: link.secret

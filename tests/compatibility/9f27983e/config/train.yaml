@@ -1,0 +1,15 @@
+target: target
+output: run
+tokens: 2500
+blocks: 1000
+layers: 1
+taps: '0'
+block: 3
+rank: 32
+draft-vocab: 64
+learning-rate: 2e-3
+rows: 8
+seed: 5
+threads: 1
+compact: true
+phrases: yes

@@ -1,0 +1,14 @@
+target: target
+threads: 1
+slots: 4
+max-context: 128
+log_format: json
+copy: off
+remember-answers: yes
+answers-folder: answers
+kv-cache-tokens: 512
+drafter: mtp:head
+listen: tcp://127.0.0.1:7777
+engine: packed
+draft-shortlist: 0
+draft-reach: 1024
