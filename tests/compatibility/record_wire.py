@@ -32,9 +32,11 @@ HEAD = Path(__file__).parent / "df77da4" / "head"
 
 
 def unpack_release(folder, commit):
-    archive = subprocess.run(["git", "archive", commit], cwd=ROOT, capture_output=True, check=True)
+    """Return a new tree in `folder` with the sources of `commit`. The tree is named after the commit."""
+    command = ["git", "archive", f"--prefix={commit}/", commit]
+    archive = subprocess.run(command, cwd=ROOT, capture_output=True, check=True)
     subprocess.run(["tar", "x", "-C", folder], input=archive.stdout, check=True)
-    return Path(folder)
+    return Path(folder, commit)
 
 
 def environment_for(tree):
@@ -74,8 +76,7 @@ def serve(worker_tree, verifier_tree, target=PAIR.target, drafter=PAIR.drafter, 
             address = stack.enter_context(started(worker_tree, *recorder))
         drafting = ("--worker", address, "--speculative-config", speculative, "--draft-deadline-ms", "60000")
         # The first release lacks the option, and always drafts.
-        has_option = any("fixed-depth" in file.read_text("utf-8") for file in verifier_tree.glob("dspark/app/**/*.py"))
-        depth = ("--fixed-depth",) if has_option else ()
+        depth = () if verifier_tree.name == RELEASES[0] else ("--fixed-depth",)
         url = stack.enter_context(started(verifier_tree, "spark", *machine, "--port", "0", *drafting, *depth))
         client = stack.enter_context(httpx.Client(base_url=url, timeout=300, trust_env=False))
         body = {"prompt": "hello hello 0", "max_tokens": 12, "ignore_eos": True}
