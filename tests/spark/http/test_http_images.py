@@ -499,6 +499,8 @@ def test_text_is_served_while_images_wait_and_a_client_that_leaves_ends_the_work
             assert wait_until(lambda: ENCODER.files and len(open_requests) == client_count)
             assert ask(server, "chat/completions", user("hi")).status_code == 200
         assert wait_until(lambda: not open_requests)
+        # With a router in front, those were its requests. This answer shows that the replica has seen them end too.
+        assert ask(server, "chat/completions", user("hi")).status_code == 200
     finally:
         ENCODER.may_work.set()
     assert ask(server, "messages", user(image("messages", TALL))).status_code == 200
