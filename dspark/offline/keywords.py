@@ -4,7 +4,7 @@ import warnings
 from collections.abc import Mapping
 from typing import Any
 
-from dspark.app.options import aliases
+from dspark.app.options import aliases, ignored_options
 
 _SERVER_OPTIONS = ("host", "port", "api_key", "api_key_file", "no_api_key", "allowed_host", "allowed_origins", "detach")
 _PAIRING_OPTIONS = ("invite", "join_listen", "lenders", "compute")
@@ -38,6 +38,8 @@ def _reason_to_ignore(name: str, given: Mapping[str, Any]) -> str | None:
     value = str(given[name])
     if name == "tokenizer" and value == str(given.get("model")):
         return "the model's own is always used"
+    if name == "gpu_memory_utilization" and not str(given.get("device")).startswith("cuda"):
+        return ignored_options.NO_FIXED_SHARE
     if name == "requests_per_minute":
         return "an LLM has no other callers to protect"
     return aliases.reason_to_ignore(aliases.as_flag(name), value)

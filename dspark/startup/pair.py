@@ -1,6 +1,6 @@
 """Finds the drafter for a target, and checks that the target's engine can work with it.
 
-The target's *engine* is the backend that computes it: packed (dspark's CPU kernels), torch or llama.cpp. The *depth* is
+The target's *engine* is the backend that computes it: packed (on CPUs), cuda, torch or llama.cpp. The *depth* is
 the number of draft tokens in a round, and *taps* are the target's hidden states that a drafter reads. A *companion* is
 a drafter's GGUF that is published beside the target's GGUF, and a `GraphSpec` describes any drafter in a GGUF.
 `say` prints a line for the user.
@@ -65,6 +65,8 @@ class ModelPair(Struct, frozen=True):
     """Whether the user named the drafter, so that prompt lookup may not replace it."""
     drafts_locally: bool = True
     """Whether this machine has memory for the drafter. If not, only other machines run it."""
+    drafts_in_round: bool = False
+    """Whether the drafter runs inside the round of the engine `cuda`, without a worker. See `in_round`."""
     local_workers: int = 0
     """The number of workers on this machine that may run their drafter on llama.cpp."""
     terms: CompanionTerms = ANY_COMPANION
@@ -99,7 +101,7 @@ class ModelPair(Struct, frozen=True):
         """Return the pair with prompt lookup in place of its drafter, and tell the user why."""
         say(f"warning: drafts come from prompt lookup instead, because {reason}")
         speculative = self.speculative.model_copy(update={"method": SUFFIX, "model": None})
-        return replace(self, speculative=speculative, drafter=None)
+        return replace(self, speculative=speculative, drafter=None, drafts_in_round=False)
 
     def tokenizer(self) -> ChatTokenizer:
         """Return the target's tokenizer, with the engine's end-of-text ids and any Modelfile's system prompt."""

@@ -20,6 +20,7 @@ can resume. A *side request* is a short request between two turns of a chat, suc
 
 Whatever fits a machine also fits a larger machine, so more memory never gives a plan with a lower ranking.
 Whether other machines hold some of the target's layers is decided earlier, in `spread`.
+The engine `cuda` has a planner of its own, `paged_plan`.
 """
 
 import math
@@ -154,6 +155,10 @@ class MemoryPlan(Struct, frozen=True, kw_only=True):
     has_int8_kv_cache: bool
     drafter_fallback: DrafterFallback | None
     """What replaces the local drafter, or None if it stays."""
+    pool_bytes: int = 0
+    """The size of a paged KV cache, or 0 for any other."""
+    missing_gpu_bytes: float = 0
+    """The VRAM that a server with a paged KV cache lacks. It cannot start, since it allocates everything at once."""
 
     @property
     def keeps_chat_cached(self) -> bool:
@@ -162,7 +167,9 @@ class MemoryPlan(Struct, frozen=True, kw_only=True):
 
     def __str__(self) -> str:
         requests = f"up to {self.shape.slots} requests at once" if self.shape.slots > 1 else "1 request at a time"
-        if self.shape.slots > 1 and self.shape.is_pool_shared:
+        if self.pool_bytes:
+            requests += f", in a KV cache of {self.shape.kv_cache_tokens:,} tokens ({self.pool_bytes / GIB:.1f} GiB)"
+        elif self.shape.slots > 1 and self.shape.is_pool_shared:
             requests += f", which share a KV cache of {self.shape.kv_cache_tokens:,} tokens"
         parts = [str(self.context), requests]
         if self.gpu_layers:
@@ -191,8 +198,8 @@ def make_plan(
     `find_int8_target` returns the target's footprint with an 8-bit KV cache, or None if it cannot have one. It opens
     the model again, so it is called only when needed. `reserved` is set aside for an image encoder.
     """
-    _check_request(target, free, request)
-    ideal_context = _longest_context(target.max_context, request)
+    check_request(target, free, request)
+    ideal_context = longest_context(target.max_context, request)
     lengths = list_context_lengths(ideal_context.tokens) if request.max_context is AUTO else [ideal_context.tokens]
     ranked_lengths = [tokens for tokens in lengths if tokens <= PREFERRED_CONTEXT_TOKENS] or lengths
     smallest_shape = CacheShape(given_or(request.slots, 1), lengths[0], lengths[0])
@@ -220,7 +227,7 @@ def make_plan(
     _check_zero_filled_caches(layout)
 
     # Step 5: the prefix cache.
-    prefix_cache_gib = given_or(request.prefix_cache_gib, _default_prefix_cache_gib(layout))
+    prefix_cache_gib = given_or(request.prefix_cache_gib, default_prefix_cache_gib(layout))
 
     tokens = layout.shape.max_context
     context = ideal_context
@@ -235,8 +242,8 @@ def make_plan(
         needed_prefix_cache_gib=layout.chat_cache_gib(),
         peak_usage=MemoryAmount(layout.usage(MemoryKind.HOST).total_bytes, layout.usage(MemoryKind.GPU).total_bytes),
         fits=bool(candidates),
-        gpu_layers=_describe_layers(target, layout.target),
-        draft_gpu_layers=_describe_layers(drafter.workers[0], workers[0]) if workers else None,
+        gpu_layers=describe_layers(target, layout.target),
+        draft_gpu_layers=describe_layers(drafter.workers[0], workers[0]) if workers else None,
         has_int8_kv_cache=layout.has_int8_kv_cache,
         drafter_fallback=choose_drafter_fallback(drafter.has_remote_workers) if is_drafter_dropped else None,
     )
@@ -267,7 +274,7 @@ def _rank(layout: MemoryLayout) -> PlanRanking:
     cache_gib = layout.reserved_cache_gib if layout.request.prefix_cache_gib is AUTO else math.inf
     return PlanRanking(
         essential_context_tokens=min(layout.shape.max_context, ESSENTIAL_CONTEXT_TOKENS),
-        saved_states=_largest_fitting(
+        saved_states=largest_fitting(
             range(ESSENTIAL_SAVED_STATES + 1), lambda count: layout.states_gib(count) <= cache_gib
         ),
         gpu_layers=offload.gpu_layers if offload else 0,
@@ -365,7 +372,7 @@ def _placements(model: Footprint, request: ModelOptions) -> list[Footprint]:
 
 
 def _fill_gpus(layout: MemoryLayout, placements: Sequence[Footprint]) -> MemoryLayout:
-    target = _largest_fitting(placements, lambda placement: replace(layout, target=placement).fits_on(MemoryKind.GPU))
+    target = largest_fitting(placements, lambda placement: replace(layout, target=placement).fits_on(MemoryKind.GPU))
     return replace(layout, target=target)
 
 
@@ -377,7 +384,7 @@ def _reserve_prefix_cache(layout: MemoryLayout) -> MemoryLayout:
     if layout.request.kv_cache_tokens is AUTO and layout.chat_cache_gib() <= MAX_PREFIX_CACHE_GIB:
         sizes_gib.append(layout.chat_cache_gib())
     layouts = [replace(layout, reserved_cache_gib=gib) for gib in sizes_gib]
-    return _largest_fitting(layouts, lambda candidate: candidate.fits_on(MemoryKind.HOST))
+    return largest_fitting(layouts, lambda candidate: candidate.fits_on(MemoryKind.HOST))
 
 
 def _smallest_layout(requested: MemoryLayout) -> MemoryLayout:
@@ -394,7 +401,7 @@ def _smallest_layout(requested: MemoryLayout) -> MemoryLayout:
     return layouts[-1]
 
 
-def _longest_context(model_max_tokens: int, request: ModelOptions) -> ContextChoice:
+def longest_context(model_max_tokens: int, request: ModelOptions) -> ContextChoice:
     """Return the context that the request would get with unlimited memory."""
     if request.max_context is not AUTO:
         return ContextChoice(request.max_context, model_max_tokens)
@@ -416,12 +423,12 @@ def _add_draft_layers(layout: MemoryLayout, requested_drafter: DrafterCost) -> M
     """Give the remaining VRAM to a drafter that did not fit there whole (step 4)."""
     if not layout.drafter.workers:
         return layout
-    draft_layers = _describe_layers(requested_drafter.workers[0], layout.drafter.workers[0])
+    draft_layers = describe_layers(requested_drafter.workers[0], layout.drafter.workers[0])
     if draft_layers is None or not draft_layers.is_planned:
         return layout
     layer_counts = range(draft_layers.offloaded, draft_layers.total + 1)
     layouts = [replace(layout, drafter=_with_draft_layers(requested_drafter, layers)) for layers in layer_counts]
-    return _largest_fitting(layouts, lambda candidate: candidate.fits_on(MemoryKind.GPU))
+    return largest_fitting(layouts, lambda candidate: candidate.fits_on(MemoryKind.GPU))
 
 
 def _lengthen_context(layout: MemoryLayout, lengths: Sequence[int]) -> MemoryLayout:
@@ -429,7 +436,7 @@ def _lengthen_context(layout: MemoryLayout, lengths: Sequence[int]) -> MemoryLay
     current_tokens = layout.shape.max_context
     if current_tokens < PREFERRED_CONTEXT_TOKENS:
         return layout
-    return _largest_fitting(
+    return largest_fitting(
         [layout.with_context(tokens) for tokens in lengths if tokens >= current_tokens], MemoryLayout.fits
     )
 
@@ -440,7 +447,7 @@ def _add_slots(layout: MemoryLayout) -> MemoryLayout:
         return layout
     shapes = [layout.shape._replace(slots=slots) for slots in range(layout.shape.slots, VERIFIER_SLOTS + 1)]
     return replace(
-        layout, shape=_largest_fitting(shapes, lambda larger: layout.can_grow_to(larger, SLOT_GROWTH_TOLERANCE))
+        layout, shape=largest_fitting(shapes, lambda larger: layout.can_grow_to(larger, SLOT_GROWTH_TOLERANCE))
     )
 
 
@@ -456,10 +463,10 @@ def _enlarge_pool(layout: MemoryLayout) -> MemoryLayout:
     sizes = [*range(shape.max_context, max_tokens, step_tokens), max_tokens]
     shapes = [shape._replace(kv_cache_tokens=tokens) for tokens in sizes]
     tolerance = 0 if requested_tokens is AUTO else math.inf  # a requested size may use the hard limit
-    return replace(layout, shape=_largest_fitting(shapes, lambda larger: layout.can_grow_to(larger, tolerance)))
+    return replace(layout, shape=largest_fitting(shapes, lambda larger: layout.can_grow_to(larger, tolerance)))
 
 
-def _default_prefix_cache_gib(layout: MemoryLayout) -> float:
+def default_prefix_cache_gib(layout: MemoryLayout) -> float:
     """Return the default size of the prefix cache's RAM tier (step 5).
 
     It gets a quarter of the remaining RAM, or none if the user has bounded the KV cache. A recurrent model has few
@@ -477,7 +484,8 @@ def _default_prefix_cache_gib(layout: MemoryLayout) -> float:
     return max(layout.reserved_cache_gib, min(wanted_gib, available_gib, MAX_PREFIX_CACHE_GIB))
 
 
-def _describe_layers(requested: Footprint, placed: Footprint) -> GpuLayers | None:
+def describe_layers(requested: Footprint, placed: Footprint) -> GpuLayers | None:
+    """Return where the layers of a model were `placed`, or None if its engine cannot divide them."""
     if requested.offload is None or placed.offload is None:
         return None
     return GpuLayers(
@@ -490,13 +498,13 @@ def _describe_layers(requested: Footprint, placed: Footprint) -> GpuLayers | Non
     )
 
 
-def _largest_fitting[Option](options: Sequence[Option], fits: Callable[[Option], bool]) -> Option:
+def largest_fitting[Option](options: Sequence[Option], fits: Callable[[Option], bool]) -> Option:
     """Return the last of the ascending options that fits, or the first if none does."""
     fitting_count = bisect_left(options, True, key=lambda option: not fits(option))
     return options[max(fitting_count - 1, 0)]
 
 
-def _check_request(target: Footprint, free: MemoryAmount, request: ModelOptions) -> None:
+def check_request(target: Footprint, free: MemoryAmount, request: ModelOptions) -> None:
     """Raise UserError for a context that the target lacks, or a prefix cache that exceeds the free RAM."""
     if request.max_context is not AUTO:
         check_context(request.max_context, target.max_context)

@@ -4,7 +4,7 @@ The steps turn the user's `ModelOptions` into a loaded server. Each takes the pr
 
 - locate (`dspark.targets.source`) finds the target's files, and gives a `LocatedTarget`.
 - `describe` picks the first *engine* (a backend, such as llama.cpp) that accepts them, and gives a `DescribedTarget`.
-- `choose` picks the drafter, and gives a `ModelPair`.
+- `choose` picks the drafter, and gives a `ModelPair`. `in_round` says whether that drafter needs a worker.
 - `fit` gives a `MemoryPlan`, and drops an optional drafter that does not fit.
 - `download` gives a `ModelPair` on whole files.
 - load (`dspark_spark.build`) starts the local workers and the verifier.
@@ -23,14 +23,15 @@ from functools import cache, partial
 from dspark.drafters.draft_window import max_cached_taps, max_running_taps
 from dspark.drafters.mtp import companion
 from dspark.drafters.on_llama_cpp.kind import GraphSpec
+from dspark.errors import UserError
 from dspark.models.config import ModelConfigError
 from dspark.models.description import ModelDescription
 from dspark.models.engines import register
 from dspark.models.engines.device import RPC
-from dspark.models.engines.engine import PACKED, ModelEngine, ModelEngineOptions
+from dspark.models.engines.engine import CUDA, PACKED, ModelEngine, ModelEngineOptions
 from dspark.models.engines.footprint import Footprint
 from dspark.models.segments import FINAL_NORM
-from dspark.startup import admission, encoder_choice, memory
+from dspark.startup import admission, encoder_choice, in_round, memory
 from dspark.startup.described_target import DescribedTarget
 from dspark.startup.drafter_choice import ANY_COMPANION, CompanionTerms, describe_unused_companion
 from dspark.startup.drafter_inputs import describe_inputs
@@ -94,18 +95,21 @@ def fit(
     has_remote_workers: bool = False,
     device_count: int = 1,
     free: MemoryAmount | None = None,
+    shares_gpu: bool = False,
 ) -> tuple[ModelPair, MemoryPlan]:
     """Plan the memory, and apply the plan's fallbacks to the pair. Raises UserError.
 
     `worker_count` local workers will run the drafter with `worker_options`. The ranks spread the target over
     `device_count` hosts or GPUs. `free` replaces this machine's free memory, to plan for another machine.
+    With `shares_gpu`, a paged KV cache leaves VRAM to the models that start later.
     """
+    is_this_machine = free is None
     if free is None:
         admit(pair.target, device_count)
     request = _adapt_request(request, pair.engine.description)
     caches_prefixes = request.enable_prefix_caching and pair.engine.description.copies_prefixes
 
-    pair, workers = _measure_workers(pair, worker_options, worker_count, say)
+    pair, workers = _measure_workers(pair, worker_options, 0 if pair.drafts_in_round else worker_count, say)
     target = pair.engine.footprint()
     drafter_cost = _drafter_cost(pair, target, workers, device_count, caches_prefixes, has_remote_workers)
     if free is None:
@@ -120,6 +124,18 @@ def fit(
         return described_target.engine.footprint() if described_target else None
 
     plan_with = partial(make_plan, target, free, request, drafter_cost, int8_footprint)
+    if pair.engine.name == CUDA:
+        from dspark.startup.paged_plan import PagedServer, make_paged_plan
+
+        server = PagedServer(
+            vocab_size=pair.engine.description.vocab_size,
+            depth=_count_max_drafts(pair),
+            gpu_total_bytes=memory.free_memory(request.device, total=True) if is_this_machine else free.gpu_bytes,
+            in_round_drafter=in_round.measure_drafter(pair, worker_options) if pair.drafts_in_round else None,
+            shares_gpu=shares_gpu or has_remote_workers,  # such a worker may run on this GPU too
+        )
+        workers = [server.in_round_drafter] if server.in_round_drafter else workers
+        plan_with = partial(make_paged_plan, target, free, request, drafter_cost, server)
     encoder, plan = encoder_choice.place(pair.encoder, target, plan_with, say)
     if plan.drafter_fallback is DrafterFallback.PROMPT_LOOKUP and pair.companion_method:
         return fit(
@@ -137,13 +153,49 @@ def fit(
         quantised_target = int8_target()
         assert quantised_target is not None
         pair = replace(pair, target=quantised_target)
-    if plan.drafter_fallback is DrafterFallback.REMOTE_ONLY:
-        say("only other machines will draft, because a drafter here would take memory from the target")
-        pair = replace(pair, drafts_locally=False)
-    elif plan.drafter_fallback is DrafterFallback.PROMPT_LOOKUP:
-        pair = pair.with_prompt_lookup(_explain_dropped_drafter(pair, workers), say)
+    pair = _apply_drafter_fallback(pair, plan.drafter_fallback, workers, say)
+    if plan.missing_gpu_bytes and is_this_machine:
+        raise _refuse_for_lack_of_vram(pair, plan, request, free)
     _announce_plan(pair, plan, request, free, device_count, say)
     return pair, plan
+
+
+def _apply_drafter_fallback(
+    pair: ModelPair, fallback: DrafterFallback | None, workers: Sequence[Footprint], say: Say
+) -> ModelPair:
+    if fallback is DrafterFallback.REMOTE_ONLY:
+        say("only other machines will draft, because a drafter here would take memory from the target")
+        return replace(pair, drafts_locally=False)
+    if fallback is DrafterFallback.PROMPT_LOOKUP:
+        return pair.with_prompt_lookup(_explain_dropped_drafter(pair, workers), say)
+    return pair
+
+
+def _count_max_drafts(pair: ModelPair) -> int:
+    lookup = pair.lookup_settings(beside_drafter=True)
+    return max(pair.drafter.depth if pair.drafter else 0, lookup.depth if lookup else 0)
+
+
+def _refuse_for_lack_of_vram(pair: ModelPair, plan: MemoryPlan, request: ModelOptions, free: MemoryAmount) -> UserError:
+    """Return the error for a server with a paged KV cache that cannot start, with the remedies that apply."""
+    needed_bytes = plan.peak_usage.gpu_bytes
+    usable_gib = max(needed_bytes - plan.missing_gpu_bytes, 0) / GIB
+    is_limited_by_share = request.gpu_memory_utilization is not AUTO and needed_bytes <= free.gpu_bytes
+    applies_by_remedy = {
+        "raise --gpu-memory-utilization": is_limited_by_share,
+        "lower --max-context": request.max_context is not AUTO,
+        "lower --slots": request.slots is not AUTO,
+        "give --num-speculative-tokens 0": pair.drafter is not None and pair.drafts_locally,
+        "lower --max-num-batched-tokens": True,
+        "end what else uses the GPU": True,
+        "take a smaller model": True,
+    }
+    remedies = ", ".join(remedy for remedy, applies in applies_by_remedy.items() if applies)
+    return UserError(
+        f"{pair.target.located.name} needs {needed_bytes / GIB:.1f} GiB of VRAM for its weights, its buffers and a "
+        f"context of {plan.shape.max_context:,} tokens, and may use {usable_gib:.1f} GiB of --device {request.device}: "
+        f"{remedies}, or try --engine torch, whose buffers are smaller"
+    )
 
 
 def _announce_plan(
@@ -237,6 +289,11 @@ def _list_warnings(pair: ModelPair, plan: MemoryPlan, request: ModelOptions, fre
         yield f"{_UNCACHED_CHAT_WARNING}, because this model's prefixes are cached only in slots: give --slots 2"
     elif caches_prefixes and not plan.keeps_chat_cached:
         yield _explain_uncached_chat(plan, request)
+    if request.gpu_memory_utilization is not AUTO and pair.engine.name != CUDA:
+        yield (
+            f"--gpu-memory-utilization is ignored: the engine {pair.engine.name} reserves no fixed share of the "
+            "memory, and --kv-cache-tokens sizes its KV cache"
+        )
     if _has_experts_before_layers(plan, pair.engine.footprint()):
         yield "whole layers stay in RAM while experts take VRAM, which is slow: give a larger --n-cpu-moe"
     if description.has_uncentred_key_bias and pair.engine.options.kv_cache_dtype == "int8":
@@ -295,7 +352,7 @@ def _drafter_cost(
     if pair.drafter is None:
         return NO_DRAFTER
     spec = pair.drafter.config
-    tap_bytes_per_token = _BF16_BYTES * spec.tap_width
+    tap_bytes_per_token = 0 if pair.drafts_in_round else _BF16_BYTES * spec.tap_width
     if caches_prefixes:
         tap_bytes_per_token *= 2  # as many taps again are kept for finished requests
     if not target.on_gpu:

@@ -23,7 +23,7 @@ from dspark.app.instances import registry
 from dspark.app.serving import cores, ports
 from dspark.errors import UserError
 from dspark.models.engines import register
-from dspark.models.engines.engine import AUTO, AUTO_LAYERS, ModelEngineOptions
+from dspark.models.engines.engine import AUTO, AUTO_LAYERS, CUDA, TORCH, ModelEngineOptions
 from dspark.models.engines.llama_cpp import llama_install
 from dspark.native import step_library
 from dspark.process.children.signals import exit_on_signals
@@ -115,7 +115,9 @@ def examine(device: str = "cpu", engine: str = AUTO) -> MachineDiagnosis:
         engines = register.candidates(engine_options(device, engine))
         if engines == ["torch"] and device == "cpu":  # `_check_device` reports it for a GPU
             packages.need_torch(f"--engine {engine}")
-        report.choices["engines_in_order"] = [name for name in engines if name != "torch" or packages.has("torch")]
+        report.choices["engines_in_order"] = [
+            name for name in engines if name not in (CUDA, TORCH) or packages.has("torch")
+        ]
     except UserError as error:
         report.fail(str(error))
     return report
@@ -123,7 +125,8 @@ def examine(device: str = "cpu", engine: str = AUTO) -> MachineDiagnosis:
 
 def engine_options(device: str, engine: str) -> ModelEngineOptions:
     """Return the engine options of a `dspark serve` that is given only `--device` and `--engine`."""
-    return ModelEngineOptions(engine, device, cores.choose_dtype("auto", device, engine), n_gpu_layers=AUTO_LAYERS)
+    options = ModelEngineOptions(engine, device, cores.choose_dtype("auto", device, engine), n_gpu_layers=AUTO_LAYERS)
+    return options if device == "cpu" else replace(options, role="verifier")  # the engine cuda takes only a target
 
 
 def _check_packages(report: MachineDiagnosis) -> None:

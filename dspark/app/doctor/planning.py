@@ -12,9 +12,9 @@ from dspark.app.options import llama_options
 from dspark.app.serving import process_setup
 from dspark.errors import UserError
 from dspark.models.engines.device import EngineDevice
-from dspark.models.engines.engine import AUTO, LLAMA
+from dspark.models.engines.engine import AUTO, CUDA, LLAMA
 from dspark.process.memory.host_memory import free_bytes
-from dspark.startup import encoder_choice, steps
+from dspark.startup import encoder_choice, in_round, steps
 from dspark.startup.memory_use import GIB, MARGIN_BYTES, MemoryAmount
 from dspark.startup.pair import ModelPair
 from dspark.startup.plan import MemoryPlan
@@ -55,16 +55,20 @@ def plan_for_machine(
         else:
             options = replace(options, device="cuda")
             say("warning: a directory runs on a GPU only with --device cuda, and the plan is for that")
+    elif options.engine == CUDA:
+        options = replace(options, device="cuda")
     options = llama_options.apply_defaults(options, device_is_given=False)
     process_setup.prepare(options)
 
     target = steps.describe(located_target, replace(process_setup.engine_options(options), role="verifier", gpus=gpus))
     pair = steps.choose(target, SpeculativeConfig(), say, local_workers=1)
+    worker_options = replace(process_setup.draft_engine_options(options), gpus=gpus)
+    pair = in_round.place_drafter(pair, worker_options, say, worker_count=1)
     return steps.fit(
         replace(pair, encoder=encoder_choice.choose(target, options, say)),
         options,
         say,
-        worker_options=replace(process_setup.draft_engine_options(options), gpus=gpus),
+        worker_options=worker_options,
         worker_count=1,
         free=free_memory,
     )

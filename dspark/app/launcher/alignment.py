@@ -16,6 +16,7 @@ from dspark.app.launcher.advising import list_serving
 from dspark.app.launcher.cluster import SPARK, ClusterSpec
 from dspark.app.launcher.replica_runner import ClusterContext, ReplicaRunner, start_together
 from dspark.app.serving.common_kv import KvSettings, ReplicaKvAdvice, find_common
+from dspark.models.engines.engine import CUDA, TORCH
 
 if TYPE_CHECKING:
     from dspark.app.launcher.changes import ClusterChanges
@@ -123,5 +124,5 @@ def _would_adopt(runner: ReplicaRunner, common: KvSettings) -> bool:
     if settings.context_tokens > common.context_tokens and not service.max_context:
         return True
     is_kv_type_unset = service.option("--kv-cache-dtype") is None and runner.engine["kv_cache_dtype"] == "auto"
-    can_quantise = len(runner.replica.ranks) == 1 and runner.engine.get("engine") != "torch"
+    can_quantise = len(runner.replica.ranks) == 1 and runner.engine.get("engine") not in (CUDA, TORCH)
     return common.is_int8 and is_kv_type_unset and can_quantise

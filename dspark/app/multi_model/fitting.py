@@ -13,7 +13,7 @@ from dspark.app.serving import process_setup
 from dspark.app.serving.placement import RankPlacement
 from dspark.errors import UserError
 from dspark.process.memory import host_memory
-from dspark.startup import admission, encoder_choice, memory, speculative, steps
+from dspark.startup import admission, encoder_choice, in_round, memory, speculative, steps
 from dspark.startup.described_target import DescribedTarget
 from dspark.startup.drafter_choice import CompanionTerms
 from dspark.startup.layout import PREFERRED_CONTEXT_TOKENS
@@ -48,6 +48,7 @@ class TrialPlanner:
     names_workers: bool
     draft_shortlist: int | None
     draft_block_size: int | None = None
+    worker_only_option: str | None = None
 
     def plan(self, pair: ModelPair) -> MemoryFit:
         """Plan with the memory that is free now. Raises UserError for what no eviction could remedy."""
@@ -82,6 +83,14 @@ class TrialPlanner:
             local_workers=self.workers if self.draft_shortlist is None else 0,
             terms=CompanionTerms(process_setup.draft_engine_options(self.options), self.draft_block_size),
         )
+        pair = in_round.place_drafter(
+            pair,
+            process_setup.draft_engine_options(self.options),
+            _say_nothing,
+            worker_count=self.workers,
+            has_remote_workers=self.names_workers,
+            worker_only_option=self.worker_only_option,
+        )
         return replace(pair, encoder=encoder_choice.choose(target, self.options, _say_nothing, has_paired_rank=False))
 
     def _fit(self, pair: ModelPair, free: MemoryAmount | None) -> tuple[ModelPair, MemoryPlan]:
@@ -94,6 +103,7 @@ class TrialPlanner:
             has_remote_workers=self.names_workers,
             device_count=self.place.device_count(self.options.device),
             free=free,
+            shares_gpu=True,
         )
 
 

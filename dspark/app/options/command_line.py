@@ -114,6 +114,8 @@ def ignore_harmless_key(context: Any, flag: str, value: ConfigValue) -> bool:
 
 def _ignore_if_harmless(context: Any, flag: str, value: str) -> bool:
     reason = aliases.reason_to_ignore(flag, value)
+    if context.command.name == "worker" and aliases.resolve_alias(flag) == ignored_options.GPU_MEMORY_UTILIZATION:
+        reason = ignored_options.NO_FIXED_SHARE
     if reason is not None:
         context.meta.setdefault(_IGNORE_REASONS_KEY, {})[flag.replace("_", "-")] = reason
     return reason is not None

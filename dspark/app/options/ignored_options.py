@@ -9,6 +9,10 @@ The Python API imports this module in the caller's process, so it imports nothin
 
 from dataclasses import dataclass
 
+GPU_MEMORY_UTILIZATION = "--gpu-memory-utilization"
+"""The flag that a server obeys on the engine `cuda`. A worker ignores it, and so does an LLM on a CPU."""
+NO_FIXED_SHARE = "only a server with --device cuda reserves a share of the memory: --kv-cache-tokens sizes the KV cache"
+"""The reason why they do."""
 _BOOLEANS = {**dict.fromkeys(("true", "yes", "on", "1"), True), **dict.fromkeys(("false", "no", "off", "0"), False)}
 
 
@@ -28,10 +32,9 @@ class IgnoredOptions:
 GROUPS = (
     # Memory
     IgnoredOptions(
-        "dspark reserves no fixed share of the memory: --kv-cache-tokens sizes the KV cache that all requests share, "
-        "and by default it is as large as memory allows",
+        "--kv-cache-tokens sizes the KV cache that all requests share, and by default it is as large as memory allows",
         switches="-kvu --kv-unified -no-kvu --swa-full --disable-hybrid-kv-cache-manager",
-        with_value="--gpu-memory-utilization --device-memory-utilization --mem-fraction-static --kv-cache-memory-bytes "
+        with_value="--device-memory-utilization --mem-fraction-static --kv-cache-memory-bytes "
         "--num-gpu-blocks-override --block-size -dt --defrag-thold",
     ),
     IgnoredOptions(
@@ -155,7 +158,7 @@ FLAGS = _GROUP_BY_SWITCH | _GROUP_BY_VALUE_FLAG
 
 def takes_value(flag: str) -> bool:
     """Return whether `flag` is listed here, and is followed by a value on a command line."""
-    return _without_field(flag) in _GROUP_BY_VALUE_FLAG
+    return _without_field(flag) in _GROUP_BY_VALUE_FLAG or flag == GPU_MEMORY_UTILIZATION
 
 
 def reason_to_ignore(flag: str, value: str) -> str | None:

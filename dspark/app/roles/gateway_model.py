@@ -58,6 +58,7 @@ def _wait_for_memory(startup: single.ServerStartup, gateway: gateway_link.Gatewa
         names_workers=startup.verifier_options.has_user_workers,
         draft_shortlist=startup.verifier_options.drafting.draft_shortlist,
         draft_block_size=startup.verifier_options.drafting.draft_block_size,
+        worker_only_option=startup.verifier_options.worker_only_option,
     )
     target: DescribedTarget | None = None
 

@@ -19,6 +19,7 @@ def run(request: ServeRequest) -> None:
     request.context.with_resource(redirect_stdout(_StdoutToParent()))
     startup = single.ServerStartup(request, request.options.http)
     startup.endpoint = replace(startup.endpoint, on_ready=_silence_warnings, prints_ready_lines=False)
+    startup.shares_gpu = True  # one user's chat needs no large KV cache
     startup.choose_model()
     startup.configure_process()
     startup.serve()

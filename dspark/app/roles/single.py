@@ -33,6 +33,7 @@ from dspark.app.serving.model_setup import ResolvedModel
 from dspark.app.serving.placement import RankPlacement
 from dspark.app.serving.verifier_setup import VerifierRunner
 from dspark.models.config import EmbeddingModelError
+from dspark.models.engines.engine import AUTO, CUDA
 from dspark.models.files import kept_files
 from dspark.process.health import progress
 from dspark.startup.settings import (
@@ -75,6 +76,7 @@ class ServerStartup:
         self.request = request
         self.model = request.model
         self.worker_count = 0 if options.workers_file else options.workers
+        self.shares_gpu = transport is not None  # a gateway or a script may load further models
         if options.parent_pid is not None:
             request.context.with_resource(lifetime.tie_to_parent(options.parent_pid))
         self._worker_threads = process_setup.resolve_threads(self.model)
@@ -129,7 +131,8 @@ class ServerStartup:
         has_late_drafter = request.options.single_answer and request.speculative == DEFAULT_SPECULATIVE
         has_free_core = request.place.size == 1 and self._worker_threads > 1 and len(system.allowed_cpus()) > 1
         needs_worker = self.worker_count > 0 and request.options.data_parallel_size == 1 and not has_late_drafter
-        return system.IS_POSIX and needs_worker and has_free_core
+        may_draft_in_round = self.model.device != "cpu" and self.model.engine in (AUTO, CUDA)
+        return system.IS_POSIX and needs_worker and has_free_core and not may_draft_in_round
 
     def serve(self, target: DescribedTarget | None = None) -> None:
         """Plan, download, load and serve until a signal. `target` is given if it has been described already."""
@@ -219,6 +222,8 @@ class ServerStartup:
             free=split.memory if split else None,
             has_paired_rank=split is not None and split.has_ranks,
             may_get_stages=paired_machines is not None and paired_machines.forces_stages,
+            worker_only_option=self.verifier_options.worker_only_option,
+            shares_gpu=self.shares_gpu,
         )
 
 

@@ -20,7 +20,7 @@ from dspark.app.options import conflicts
 from dspark.app.serving import common_kv, host_share, pinned_names, process_setup
 from dspark.errors import UserError
 from dspark.images.interface import ImageEncoder, NoImageEncoder
-from dspark.models.engines.engine import ModelEngine
+from dspark.models.engines.engine import CUDA, TORCH, ModelEngine
 from dspark.process.installation import packages
 from dspark.process.memory import garbage
 from dspark.startup.cache_limits import NO_LIMITS, UNLIMITED, CacheLimits
@@ -117,7 +117,7 @@ def describe(options: ModelOptions, place: RankPlacement | None = None) -> Descr
     if not options.no_mmproj:
         engine_options = replace(engine_options, image_span_tokens=image_limits.count_span_tokens(options))
     target = steps.describe(locate(options.target, options.digest_whole_files), engine_options)
-    if target.engine.name == "torch":  # a missing torch is reported now, and not after the download
+    if target.engine.name in (CUDA, TORCH):  # a missing torch is reported now, and not after the download
         chosen_by = f"--engine {options.engine}, --device {options.device}, {engine_options.dtype}"
         packages.need_torch(f"{options.target} ({target.engine.choice_reason or chosen_by})", options.device)
     return target
@@ -153,6 +153,8 @@ def resolve(
     free: MemoryAmount | None = None,
     has_paired_rank: bool = False,
     may_get_stages: bool = False,
+    worker_only_option: str | None = None,
+    shares_gpu: bool = False,
 ) -> ResolvedModel:
     """Choose the drafter and the image encoder, plan the memory, and download all of them.
 
@@ -163,13 +165,16 @@ def resolve(
         free: the memory to plan for instead of this machine's, because guests compute parts of the target.
         has_paired_rank: whether a guest computes as a tensor-parallel rank, and not as a pipeline stage.
         may_get_stages: whether guests become pipeline stages whenever they join, so that the caches can grow.
+        worker_only_option: an option of the user for which the drafter needs a worker.
+        shares_gpu: whether other models may be loaded on the same GPU later.
     """
-    from dspark.startup import encoder_choice, steps
+    from dspark.startup import encoder_choice, in_round, steps
     from dspark.startup.drafter_choice import CompanionTerms
     from dspark.startup.speculative import parse
 
     llama_worker_count = workers if draft_shortlist is None else 0  # llama.cpp cannot draft from a shortlist
-    companion_terms = CompanionTerms(process_setup.draft_engine_options(options), draft_block_size, has_guests)
+    worker_options = process_setup.draft_engine_options(options)
+    companion_terms = CompanionTerms(worker_options, draft_block_size, has_guests)
     pair = steps.choose(
         target,
         parse(speculative),
@@ -178,10 +183,18 @@ def resolve(
         local_workers=llama_worker_count,
         terms=companion_terms,
     )
+    pair = in_round.place_drafter(
+        pair,
+        worker_options,
+        say,
+        worker_count=workers,
+        has_remote_workers=has_remote_workers,
+        worker_only_option=worker_only_option,
+    )
     encoder = encoder_choice.choose(target, options, say, has_paired_rank=has_paired_rank)
     pair = replace(pair, encoder=encoder)
     while True:  # a download can change the drafter, which then needs a new plan
-        model = fit(options, pair, place, workers, has_remote_workers, free)
+        model = fit(options, pair, place, workers, has_remote_workers, free, shares_gpu)
         pair = steps.download_files(model.pair, say)
         if not steps.has_new_drafter(pair, model.pair):
             break
@@ -248,6 +261,7 @@ def fit(
     workers: int = 0,
     has_remote_workers: bool = False,
     free: MemoryAmount | None = None,
+    shares_gpu: bool = False,
 ) -> ResolvedModel:
     """Plan the memory for a pair and its local `workers`. The parameters are as in `resolve`."""
     from dspark.startup import steps
@@ -268,6 +282,7 @@ def fit(
             has_remote_workers=has_remote_workers,
             device_count=place.device_count(options.device) if place else 1,
             free=free,
+            shares_gpu=shares_gpu or host_share.count_replicas() > 1,
         )
         return host_share.plan_within_share(fit_pair, pair.engine, inherited_bytes)
 
@@ -306,6 +321,8 @@ def announce_loading(model: ResolvedModel) -> None:
         details.append(f"{offload.gpu_layers} of {offload.total_layers} layers on {gpu_names}")
     elif engine.options.device != "cpu":
         details.append(f"on {engine.options.device}")
+    if model.pair.drafts_in_round:
+        details.append("the drafter inside the round")
     if engine.options.pipeline_stages > 1:
         details.append(f"{engine.options.pipeline_stages} pipeline stages")
     threads = engine.options.threads

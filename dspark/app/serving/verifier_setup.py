@@ -253,9 +253,10 @@ def load_spark(pair: ModelPair, settings: SparkSettings) -> LoadedVerifier:
     try:
         return build(pair, settings)
     except LocalDrafterError as error:
-        if pair.is_named or not pair.in_process:
+        if pair.is_named or not (pair.in_process or pair.drafts_in_round):
             raise
-        reason = f"the {pair.in_process.graph.drafter_type.value} does not load beside the target ({error})"
+        drafter_kind = pair.in_process.graph.drafter_type.value if pair.in_process else "drafter"
+        reason = f"the {drafter_kind} does not load beside the target ({error})"
 
     garbage.collect_all()
     if choose_drafter_fallback(settings.has_remote_workers) is DrafterFallback.REMOTE_ONLY:

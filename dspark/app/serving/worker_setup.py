@@ -56,7 +56,7 @@ def local_workers(
     workers that have no answers to save are killed at the end, which is half a second quicker.
     """
     check_device(options.device)
-    if pair.drafter is None or count == 0 or not pair.drafts_locally or pair.in_process:
+    if pair.drafter is None or count == 0 or not pair.drafts_locally or pair.in_process or pair.drafts_in_round:
         if not pair.speculative.enabled:
             log("speculation is off (num_speculative_tokens 0): no drafter is loaded")
         elif pair.speculative.is_prompt_lookup:

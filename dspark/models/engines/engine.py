@@ -1,4 +1,6 @@
-"""The interface of a model engine, which is a backend that computes a model: packed (CPU kernels), torch or llama.cpp.
+"""The interface of a model engine, which is a backend that computes a model.
+
+The engines are packed (dspark's CPU kernels), cuda (its GPU kernels), torch and llama.cpp.
 
 An engine is used in three stages. Its static checks refuse a machine or options without opening any file. Its
 constructor accepts or refuses a model's files, and describes the model. Only `load` loads the weights.
@@ -28,6 +30,8 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 AUTO = "auto"
+CUDA = "cuda"
+TORCH = "torch"
 LLAMA = "llama.cpp"
 # llama.cpp's values for `--n-gpu-layers auto` and `--n-gpu-layers all`.
 AUTO_LAYERS = -1
@@ -170,6 +174,7 @@ class ModelEngine(ABC):
     """Whether the engine supports tensor parallelism, by loading one rank's `RankShare`."""
     supports_pipeline_parallel = False
     """Whether the engine can load a range of layers as a pipeline stage."""
+    default_prefill_chunk_tokens = DEFAULT_PREFILL_CHUNK_TOKENS
     description: ModelDescription
     dtype: str
     """The dtype that the engine will compute in."""
@@ -224,7 +229,7 @@ class ModelEngine(ABC):
     def prefill_chunk_tokens(self) -> int:
         """Return how many prompt tokens an engine step computes. Here a step is one pass, so both options limit it."""
         limits = (self.options.max_num_batched_tokens, self.options.ubatch_size)
-        return min(filter(None, limits), default=DEFAULT_PREFILL_CHUNK_TOKENS)
+        return min(filter(None, limits), default=self.default_prefill_chunk_tokens)
 
     def footprint(self) -> Footprint:
         """Return the memory needs that follow from the description. An engine with layer offload adds to them."""

@@ -1,4 +1,4 @@
-"""Chooses the engine (backend) that computes a model: packed (dspark's CPU kernels), torch or llama.cpp.
+"""Chooses the engine (backend) that computes a model: packed or cuda (dspark's kernels), torch or llama.cpp.
 
 The engines are asked in turn, and each may refuse the machine, the options or the files. If all refuse, the user gets
 one error with their reasons. To add an engine, subclass `ModelEngine` and list the class in `ENGINES`.
@@ -16,7 +16,7 @@ from pkgutil import resolve_name
 from typing import TYPE_CHECKING, Any
 
 from dspark.models.config import EmbeddingModelError, ModelConfigError, without_path
-from dspark.models.engines.engine import AUTO, LLAMA, ModelEngine, ModelEngineOptions, OutOfScopeError
+from dspark.models.engines.engine import AUTO, CUDA, LLAMA, TORCH, ModelEngine, ModelEngineOptions, OutOfScopeError
 
 if TYPE_CHECKING:
     from dspark.models.engines.embedding import EmbeddingModel
@@ -27,7 +27,8 @@ logger = logging.getLogger(__name__)
 
 ENGINES = {
     "packed": "dspark.models.engines.packed.engine:PackedEngine",
-    "torch": "dspark.models.engines.on_torch.engine:TorchEngine",
+    CUDA: "dspark.models.engines.on_cuda.engine:CudaEngine",
+    TORCH: "dspark.models.engines.on_torch.engine:TorchEngine",
     LLAMA: "dspark.models.engines.llama_cpp.engine:LlamaCppEngine",
 }
 """The engines' classes, in the order in which they are asked."""
@@ -48,6 +49,8 @@ def choose(source: TargetSource, options: ModelEngineOptions) -> ModelEngine:
         )
     if options.role == "draft model" and source.path.is_dir():  # a draft model that dspark chose may be a directory
         options = _without_llama(options, source.name)
+    if options.role == "draft model" and options.engine == CUDA:  # its worker has inherited the server's option
+        options = replace(options, engine=TORCH)
     names = candidates(options)
     reasons = _Refusals()
     llama_reason = None
@@ -113,7 +116,8 @@ def candidates(options: ModelEngineOptions, *, here: bool = True) -> list[str]:
             f"{options.needs_llama} does not go with --engine {options.engine}, because only {LLAMA} has it: "
             "leave one of them out"
         )
-    names = list(ENGINES) if options.engine == AUTO else [options.engine]
+    automatic_names = list(ENGINES) if _may_choose_cuda(options) else _list_general_engines()
+    names = automatic_names if options.engine == AUTO else [options.engine]
     if options.needs_llama:
         names = [LLAMA]
     if options.pipeline_stages > 1 and names == [LLAMA]:  # installing it would not help
@@ -124,6 +128,17 @@ def candidates(options: ModelEngineOptions, *, here: bool = True) -> list[str]:
         if reason := llama_install.obstacle():
             raise ModelConfigError(f"{_forcing_option(options)}: {reason}")
     return [name for name, _ in _ask_engines(names, check, {}, _forcing_option(options))]
+
+
+def _list_general_engines() -> list[str]:
+    """Return the engines that decide which models can be served at all. `cuda` takes a part of what `torch` takes."""
+    return [name for name in ENGINES if name != CUDA]
+
+
+def _may_choose_cuda(options: ModelEngineOptions) -> bool:
+    """Return whether `--engine auto` asks the engine `cuda`. Elsewhere its refusal would only lengthen messages."""
+    is_single_target = options.role == "verifier" and options.process_count == 1
+    return is_single_target and options.device != "cpu" and options.dtype == "bf16"
 
 
 def _explain_lack_of_stages(options: ModelEngineOptions) -> str:
@@ -306,13 +321,13 @@ def check_config(raw: Mapping[str, Any]) -> None:
     if embedding_checkpoints.lacks_lm_head(raw):
         embedding_checkpoints.read_config(raw)
     else:
-        next(_ask_engines(ENGINES, lambda engine_class: engine_class.check_config(raw), {}))
+        next(_ask_engines(_list_general_engines(), lambda engine_class: engine_class.check_config(raw), {}))
 
 
 def read_tokenizer(source: TargetSource) -> ChatTokenizer:
     """Load dspark's tokenizer for a model or, failing that, an engine's. Raises ModelConfigError."""
     with _advising_llama_on_refusal(source, ModelEngineOptions()):
-        return next(_ask_engines(ENGINES, lambda engine_class: engine_class.tokenizer(source), {}))[1]
+        return next(_ask_engines(_list_general_engines(), lambda engine_class: engine_class.tokenizer(source), {}))[1]
 
 
 def _ask_engines[Answer](

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Annotated, ClassVar, Literal
 
-from typer import Option
+from typer import BadParameter, Option
 
 from dspark.models.engines.llama_cpp.setup import CACHE_TYPES
 from dspark.startup.capacity import VERIFIER_SLOTS, WORKER_SLOTS
@@ -18,6 +18,14 @@ from dspark.startup.settings.common import PARSED_AUTO
 
 MIN_BATCH_TOKENS = 64
 """The smallest batch that can be requested. It holds all of one request's draft tokens, which must not be divided."""
+MAX_SLOTS = 256
+DEFAULT_GPU_MEMORY_UTILIZATION = 0.9
+
+
+def _check_utilization(share: float | None) -> float | None:
+    if share is not None and not 0 < share <= 1:
+        raise BadParameter("give a share above 0 and up to 1, such as 0.9")
+    return share
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,6 +37,7 @@ class ModelOptions:
         "allow_zero_weights",
         "quantization",
         "kv_cache_dtype",
+        "gpu_memory_utilization",
         "enable_prefix_caching",
         "prefix_cache_gib",
         "prefix_cache_dir",
@@ -67,8 +76,9 @@ class ModelOptions:
         int | Auto,
         Option(
             min=1,
-            max=256,
-            show_default=f"up to {VERIFIER_SLOTS} as memory allows, and {WORKER_SLOTS} on a worker",
+            max=MAX_SLOTS,
+            show_default=f"up to {VERIFIER_SLOTS} as memory allows, up to {MAX_SLOTS} on the engine cuda, "
+            f"and {WORKER_SLOTS} on a worker",
             help="How many requests decode at once, by continuous batching.",
         ),
     ] = AUTO
@@ -97,11 +107,20 @@ class ModelOptions:
             "are preempted; at a worker they wait for drafts.",
         ),
     ] = AUTO
+    gpu_memory_utilization: Annotated[
+        float | Auto,
+        Option(
+            callback=_check_utilization,
+            show_default=f"{DEFAULT_GPU_MEMORY_UTILIZATION}, or less where other models or workers may share the GPU",
+            help="The share of the GPU's memory that a server on the engine cuda may use, as far as it is free. The KV "
+            "cache takes what the weights and buffers leave.",
+        ),
+    ] = AUTO
     max_num_batched_tokens: Annotated[
         int | Auto,
         Option(
             min=MIN_BATCH_TOKENS,
-            show_default="256, or --ubatch-size with llama.cpp on a GPU",
+            show_default="256, 4096 on the engine cuda, or --ubatch-size with llama.cpp on a GPU",
             help="The most prompt tokens of one engine step (chunked prefill). Larger steps can compute a prompt "
             "faster, but delay the tokens of other requests.",
         ),

@@ -7,7 +7,13 @@ from msgspec import Struct, field
 
 from dspark.startup.settings.links import LinkOptions
 from dspark.startup.settings.ranks import RankSamplingMode
-from dspark.startup.settings.speculation import AnswerMemoryOptions, DecodingOptions, DraftingOptions
+from dspark.startup.settings.speculation import (
+    AnswerMemoryOptions,
+    DecodingOptions,
+    DraftingOptions,
+    RequestGroups,
+    WorkAhead,
+)
 from dspark_proto.transports.security import NO_SECURITY, Security
 
 
@@ -34,3 +40,18 @@ class VerifierOptions(Struct, frozen=True, kw_only=True):
     def has_user_workers(self) -> bool:
         """Whether the user has started workers for this verifier."""
         return bool(self.worker_addresses or self.workers_file)
+
+    @property
+    def worker_only_option(self) -> str | None:
+        """A given option that a drafter obeys only if it runs in a worker, if any."""
+        drafting = self.drafting
+        is_given_by_option = {
+            "--work-ahead on": drafting.work_ahead is WorkAhead.ON,
+            "--stop-below": drafting.stop_below,
+            "--draft-block-size": drafting.draft_block_size,
+            "--draft-shortlist": drafting.draft_shortlist,
+            "--request-groups 2": self.decoding.request_groups is RequestGroups.TWO,
+            "--remember-answers": self.remembering.remember_answers,
+            "--answers-folder": self.remembering.answers_folder,
+        }
+        return next((option for option, is_given in is_given_by_option.items() if is_given), None)

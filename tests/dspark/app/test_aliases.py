@@ -133,8 +133,8 @@ def test_what_has_no_meaning_here_gets_a_sentence(words, said):
     "words",
     [
         "--trust-remote-code",
-        "--gpu_memory_utilization=0.9",
-        "--gpu-memory-utilization 0.9",
+        "--mem_fraction_static=0.9",
+        "--mem-fraction-static 0.9",
         "--no-enable-chunked-prefill",
         "--no-context-shift",
         "--dtype half",
@@ -153,6 +153,15 @@ def test_a_harmless_option_gets_one_warning_and_changes_nothing_else(name, words
     assert parsed(name, *words.split(), "model", "-c", "512") == parsed(name, "model", "-c", "512")
     (warning,) = capfd.readouterr().err.splitlines()
     assert re.match(f"warning: {words[:2]}.* is ignored: .", warning)
+
+
+@pytest.mark.parametrize("words", ["--gpu_memory_utilization=0.5", "--gpu-memory-utilization 0.5"])
+def test_a_server_reads_the_share_of_the_gpu_and_a_worker_ignores_it(words, capfd):
+    for name in ("serve", "spark"):
+        assert parsed(name, *words.split())["gpu_memory_utilization"] == 0.5
+    assert parsed("worker", *words.split(), "model") == parsed("worker", "model")
+    (warning,) = capfd.readouterr().err.splitlines()
+    assert warning.startswith("warning: --gpu-memory-utilization is ignored: only a server")
 
 
 def test_harmless_keys_of_a_config_file_get_one_warning_each(tmp_path, capfd):

@@ -19,3 +19,10 @@ def describe_paged_decoder(config: DecoderConfig) -> ModelDescription:
     """Describe a dense decoder in bf16 whose slots share the pages of one KV pool."""
     description = ModelDescription.of_decoder(config, _BF16_BYTES, compiled=False)
     return replace(description, has_kv_pool=True, shares_cells=True, cuts_anywhere=True)
+
+
+def count_activation_bytes(config: DecoderConfig) -> int:
+    """Return an estimate of the most memory that one token of a pass takes for intermediate results."""
+    mlp_numbers = 4 * config.intermediate_size  # gate, up, the activation and their product
+    other_numbers = 16 * max(config.hidden_size, config.heads * config.head_dim)  # some of them are in fp32
+    return _BF16_BYTES * (mlp_numbers + other_numbers)

@@ -75,7 +75,7 @@ def test_doctor_lists_the_engines_and_a_file_of_options_names_one(monkeypatch, t
     assert doctor.examine().choices["engines_in_order"] == ["packed", "torch"]
     (tmp_path / "c.yaml").write_text("engine: pakced")
     result = CliRunner().invoke(cli.app, ["worker", "--config", str(tmp_path / "c.yaml")])
-    assert "line 1: engine: use 'auto' or 'packed' or 'torch'" in str(result.exception)
+    assert "line 1: engine: use 'auto' or 'packed' or 'cuda' or 'torch'" in str(result.exception)
     monkeypatch.setattr(step_library, "library", lambda: None)
     report = doctor.examine(engine="packed")
     assert (report.usable, "need the compiled library" in report.findings[-1]) == (False, True)
