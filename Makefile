@@ -26,10 +26,11 @@ PIP = $(BIN)/python -m pip --disable-pip-version-check install --quiet
 PRINT_EXTRA = $(BIN)/python -c 'import sys, tomllib; print(*tomllib.load(sys.stdin.buffer)["project"]["optional-dependencies"]["$(1)"], sep="\n")' < pyproject.toml
 C_SOURCES = $(wildcard dspark/native/*.[ch] dspark/native/step/*.[ch] dspark/native/step/*/*.[ch])
 READY = $(VENV)/.ready
+DEFERRED = $(VENV)/deferred-tests.txt
 # Serving needs no test tools, but an environment that has them will do.
 SERVABLE = $(or $(wildcard $(READY)),$(VENV)/.servable)
 
-.PHONY: setup torch optional serve chat test test-system test-page test-all test-expensive test-slow test-rdma test-windows check lint types layout format reference docs coverage ci bench installed wheels prove release-check clean
+.PHONY: setup torch optional serve chat test test-deferred test-system test-page test-all test-expensive test-slow test-rdma test-windows check lint types layout format reference docs coverage ci bench gpu-check installed wheels prove release-check clean
 
 setup: $(READY)
 
@@ -64,10 +65,16 @@ CACHING = PYTHONDONTWRITEBYTECODE=
 PYTEST = $(CACHING) $(BIN)/python -m pytest -n $(JOBS) --dist loadfile --no-loadscope-reorder --durations $(SLOWEST) -rfEs
 USUAL_TESTS = not slow and not install
 
+QUICK_TESTS = not system and $(USUAL_TESTS) and not expensive
+
 # The tiers are described in tests/README.md.
-test: JOBS ?= 2
+test test-deferred: JOBS ?= 2
 test: setup
-	$(PYTEST) -m "not system and $(USUAL_TESTS) and not expensive"
+	$(PYTEST) -m "$(QUICK_TESTS)"
+
+# The quick tests that `make ci` has skipped before it installed the optional packages.
+test-deferred: setup
+	[ ! -s $(DEFERRED) ] || $(PYTEST) -m "$(QUICK_TESTS)" @$(DEFERRED)
 
 # System tests often wait for timers, so it takes a third process to keep two cores busy.
 test-system test-expensive test-all: JOBS ?= 3
@@ -142,16 +149,24 @@ coverage: setup
 	$(BIN)/coverage report
 
 # What continuous integration runs. The short checks come first, so that their failure shows within minutes.
-# All packages are installed before them, because mypy must not read one that is half there.
+# `make test` runs as in a fresh clone, before any package that it does not install itself.
 # A test that misses one of the packages in TESTS_REQUIRE fails instead of being skipped. .ci/run adds `all` to it.
 ci: export TESTS_REQUIRE += dflash llama_cpp $(if $(filter Linux,$(shell uname -s)),ucxx)
-ci: lint optional $(VENV)/.docs
-	$(MAKE) -j 3 types docs coverage
-	$(MAKE) test
+ci: lint
+	$(MAKE) -j 2 types coverage
+	TESTS_DEFER_TO=$(DEFERRED) $(MAKE) test
+	$(MAKE) optional $(VENV)/.docs
+	$(MAKE) -j 2 docs test-deferred
 	$(MAKE) test-system SLOWEST=40
 
 bench: setup
 	$(BIN)/dspark bench spec
+
+# The tests, checks and timings of the engine `cuda` on an NVIDIA GPU.
+#   make gpu-check [RESULTS=runs/gpu-check] [OPTIONS="--job tests --job profile"]
+gpu-check: RESULTS ?= runs/gpu-check
+gpu-check: setup
+	$(BIN)/dspark bench jobs "$(RESULTS)" --device cuda $(OPTIONS)
 
 # What a user gets from a wheel, a source archive or a repository, in environments of their own.
 installed: setup

@@ -22,6 +22,7 @@ from dspark_proto.transports.endpoint import Address, is_local, parse_address, s
 from dspark_proto.transports.security import check_fits, check_listen, read_private, read_secret
 from dspark_proto.transports.zmq import ZmqServer
 from tests.support.link_keys import Keys, make_keys
+from tests.support.ucx import need_ucxx
 
 SECRET = b"0123456789abcdef"
 
@@ -120,11 +121,17 @@ def test_other_machines_need_a_secret(scheme: str, psk: Security) -> None:
 
 
 def test_ucx_between_hosts_needs_a_private_network(psk: Security) -> None:
+    with pytest.raises(TransportError, match=r"UCX cannot be encrypted.*--private-network"):
+        check_fits("ucx://192.0.2.7:1", psk)
+    check_fits("ucx://192.0.2.7:1", Security(psk.psk_file, private_network=True))
+    check_fits("ucx://127.0.0.1:1", psk)
+
+
+def test_both_ends_of_ucx_refuse_a_network_that_is_not_private(psk: Security) -> None:
+    need_ucxx()
     for open_end, endpoint in ((open_server, "ucx://0.0.0.0:0"), (open_client, "ucx://192.0.2.7:1")):
         with pytest.raises(TransportError, match=r"UCX cannot be encrypted.*--private-network"):
             open_end(endpoint, psk)
-    check_fits("ucx://192.0.2.7:1", Security(psk.psk_file, private_network=True))
-    check_fits("ucx://127.0.0.1:1", psk)
 
 
 def test_a_protection_counts_only_where_it_works(keys: Keys) -> None:

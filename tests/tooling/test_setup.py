@@ -233,6 +233,17 @@ def test_ci_installs_ucxx_and_llama_cpp_beside_the_torch_that_is_there_and_requi
     assert make("ci", BUILD_FAILS="1").returncode != 0
 
 
+def test_ci_runs_the_quick_tests_before_any_installation_and_the_deferred_ones_after_it(make, tmp_path):
+    make("setup")
+    for tool in ("ruff", "clang-format", "mypy", "coverage"):
+        (tmp_path / "bin" / tool).symlink_to("dspark")
+    (tmp_path / "deferred-tests.txt").write_text("test_a.py\n")
+    before, _, after = make("ci").stdout.partition('-m "not system')
+    assert "TESTS_DEFER_TO=" in before
+    assert "pip " not in before
+    assert re.search(r"pip [^\n]*optional.txt.*\n-m pytest [^\n]*@\S+deferred-tests.txt", after, re.S)
+
+
 @pytest.mark.system
 @pytest.mark.parametrize(
     ("required", "outcome"),
@@ -247,6 +258,27 @@ def test_a_skip_for_something_required_is_a_failure(tmp_path, required, outcome)
     command = [sys.executable, "-m", "pytest", "-p", "tests.support.required", "--continue-on-collection-errors"]
     said = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True).stdout
     assert outcome in said
+
+
+@pytest.mark.system
+def test_only_tests_that_lack_a_required_package_are_deferred_and_then_they_must_run(tmp_path):
+    (tmp_path / "test_a.py").write_text("import pytest\npytest.importorskip('extra')\ndef test_whole_file(): pass")
+    (tmp_path / "test_b.py").write_text(
+        "import pytest\n"
+        "@pytest.mark.parametrize('name', ['extra', 'os', 'other'], ids='a {}://'.format)\n"
+        "def test_case(name): pytest.importorskip(name)"
+    )
+
+    def run_pytest(*arguments, **variables):
+        environment = os.environ | {"TESTS_REQUIRE": "all extra", "PYTHONPATH": str(ROOT)} | variables
+        environment["PYTEST_DISABLE_PLUGIN_AUTOLOAD"] = "1"
+        command = [sys.executable, "-m", "pytest", "-p", "xdist", "-p", "tests.support.required", *arguments]
+        return subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True).stdout
+
+    assert "1 failed, 1 passed, 2 skipped" in run_pytest("-n", "1", TESTS_DEFER_TO="deferred.txt")
+    assert "1 error" in run_pytest("@deferred.txt")
+    (tmp_path / "extra.py").touch()
+    assert "= 2 passed in" in run_pytest("@deferred.txt")
 
 
 def test_the_ucx_extra_takes_the_cuda_of_torch_and_vllm():
