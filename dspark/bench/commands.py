@@ -33,7 +33,7 @@ def register(app: typer.Typer) -> None:
 def bench_random_model(
     name: Annotated[str, typer.Argument(help=f"The published model whose sizes it gets: {', '.join(MODELS)}.")],
     output: Annotated[Path, typer.Option(help="The new .gguf file.")],
-    mix: Annotated[str, typer.Option(help="The formats of its tensors, as in llama.cpp: Q4_K_M or Q8_0.")] = "Q4_K_M",
+    mix: Annotated[str, typer.Option(help="Its tensors' formats, as in llama.cpp: Q4_K_M, Q8_0 or BF16.")] = "Q4_K_M",
     layers: Annotated[int | None, typer.Option(min=1, help="Write only so many layers, for a quick trial.")] = None,
     ngram_rows: Annotated[
         int | None, typer.Option(min=1, help="Shrink Qwen4's n-gram table to so many rows for each of its 16 heads.")

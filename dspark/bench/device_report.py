@@ -10,6 +10,7 @@ Invariants:
 A *listing* lists the drivers or an engine's GPUs, and precedes that engine's checks. The checks are:
 
 - `dspark doctor`'s comparisons with the CPU, and a server with SmolLM2 that drafts in every step.
+- On the engine `cuda`, that server's greedy and seeded texts must be equal with and without drafts, and in a batch.
 - On llama.cpp, a server with a tiny random Qwen3.5, whose MTP head must draft.
 - A worker's timed drafting, which must give all drafts. Its random weights have the size of `dspark_qwen3_4b_block7`
   on torch, and of Qwen3.5-4B's MTP head on llama.cpp.
@@ -20,6 +21,7 @@ A *listing* lists the drivers or an engine's GPUs, and precedes that engine's ch
 import re
 import time
 from collections import Counter
+from collections.abc import Sequence
 from copy import replace
 from pathlib import Path
 
@@ -49,14 +51,16 @@ _OUT_OF_TIME = DoctorOutcome(DoctorVerdict.NOT_CHECKED, "the report's time ran o
 class DeviceReport:
     """The checks of the GPU that `device` names, which all end within `limit_s`. Raises UserError for a wrong name.
 
-    `target` is the user's model, to be served in place of SmolLM2.
+    `target` is the user's model, to be served in place of SmolLM2. `groups` replace the usual checks.
     """
 
-    def __init__(self, device: str, target: str | None, limit_s: float) -> None:
+    def __init__(
+        self, device: str, target: str | None, limit_s: float, groups: Sequence[DeviceCheckGroup] = ()
+    ) -> None:
         self._deadline_s = time.monotonic() + limit_s - _CLEANUP_S
         self._limit_factor = max(1.0, limit_s / DEFAULT_LIMIT_S)
         self._device = device
-        self._groups = device_plan.plan(device, target)
+        self._groups = groups or device_plan.plan(device, target)
         self._redactor = Redactor([target] if target else [])
         self._machine = describe_machine()
         self._listings: dict[str, DoctorOutcome] = {}
@@ -148,7 +152,7 @@ class DeviceReport:
     def _count_verdicts(self) -> Counter[DoctorVerdict]:
         return Counter(outcome.verdict for outcome in self._list_results().values())
 
-    def _describe_verdict(self) -> str:
+    def describe_verdict(self) -> str:
         counts = self._count_verdicts()
         if counts[DoctorVerdict.FAILED]:
             verdict = "**FAILED.** Do not rely on this GPU for what has failed, and please report this page."
@@ -183,7 +187,7 @@ class DeviceReport:
         for title, outcome in (self._listings | self._outcomes).items():
             if outcome.details:
                 sections[f"Output ({title})"] = self._format_block(outcome.details)
-        sections["Verdict"] = self._describe_verdict()
+        sections["Verdict"] = self.describe_verdict()
         body = "".join(f"\n## {heading}\n\n{text}\n" for heading, text in sections.items())
         return f"# dspark {__version__} with --device {self._device}\n{body}"
 

@@ -12,6 +12,7 @@ from copy import replace
 from pathlib import Path
 from statistics import median
 from tempfile import TemporaryDirectory
+from typing import TYPE_CHECKING
 
 from dspark.app.doctor.checks import CannotCheckError, DoctorOutcome, DoctorVerdict, MismatchError
 from dspark.app.doctor.drafted_rounds import GREEDY, SPARSE, DraftedRounds
@@ -27,6 +28,9 @@ from dspark.models.engines.engine import ALL_LAYERS, LLAMA, ModelEngineOptions
 from dspark.models.shapes import EMBED
 from dspark.random_models import random_gguf, tiny_vocabulary
 from dspark.targets.outline import open_outline
+
+if TYPE_CHECKING:
+    from torch import Tensor
 
 DSPARK_QWEN3_4B = DrafterConfig(
     hidden_size=2560,
@@ -60,6 +64,20 @@ _WORKSPACE_BYTES = 2 << 30
 _QWEN_FILE_BYTES = 1 << 30
 
 
+def make_random_weights(shapes: Mapping[str, tuple[int, ...]], device: str) -> dict[str, Tensor]:
+    """Return bf16 weights on `device`, whose matrices preserve the magnitude of their inputs."""
+    import torch
+
+    torch.manual_seed(0)
+    weights = {}
+    for name, shape in shapes.items():
+        if name.endswith("norm.weight"):
+            weights[name] = torch.ones(shape, device=device, dtype=torch.bfloat16)
+        else:
+            weights[name] = torch.randn(shape, device=device, dtype=torch.bfloat16).mul_(shape[-1] ** -0.5)
+    return weights
+
+
 def time_dspark_drafter(device: str) -> DoctorOutcome:
     """Time the rounds of a DSpark drafter on torch, in bf16."""
     import torch
@@ -74,13 +92,7 @@ def time_dspark_drafter(device: str) -> DoctorOutcome:
     free_vram_bytes, _ = torch.cuda.mem_get_info(device)
     if free_vram_bytes < needed_bytes:
         raise CannotCheckError(f"it needs {needed_bytes / 2**30:.1f} GiB of free VRAM")
-    torch.manual_seed(0)
-    weights = {}
-    for name, shape in shapes.items():
-        if name.endswith("norm.weight"):
-            weights[name] = torch.ones(shape, device=device, dtype=torch.bfloat16)
-        else:
-            weights[name] = torch.randn(shape, device=device, dtype=torch.bfloat16).mul_(shape[-1] ** -0.5)
+    weights = make_random_weights(shapes, device)
     load_settings = LoadSettings(device, "bf16", REQUESTS, _SLOT_TOKENS, stop_below=0.0)
     network = DrafterNetwork(config, weights, max_positions=_SLOT_TOKENS)
     drafter = blocks.build_drafter(network, config, draft_ids(config, None), load_settings)

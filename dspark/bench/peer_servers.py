@@ -19,6 +19,7 @@ from dspark.bench.streamed_completions import (
     Body,
     TimedCompletion,
     ask,
+    ask_at_once,
     ask_together,
     call,
     read_metrics,
@@ -66,6 +67,10 @@ class RunningBenchServer:
         if not answers:
             raise self.failed(failures[0])
         return seconds, answers, failures
+
+    def ask_at_once(self, bodies: Sequence[Body]) -> list[TimedCompletion]:
+        """Send all requests at once, with a client that keeps up with hundreds. Raises UserError if one fails."""
+        return ask_at_once(self.url, [self._adapted(body) for body in bodies])
 
     def _answer(self, body: Body) -> TimedCompletion:
         return ask(self.url, body)

@@ -1,6 +1,7 @@
 """The checks of `dspark bench report --device` that start a whole `dspark serve` on a GPU.
 
 Each compares the greedy text with and without speculative decoding, and requires that drafts were really verified.
+On the engine `cuda`, which promises equal bits, not even a near-tie may change a text.
 `CannotCheckError` means that a check could not run here, and `MismatchError` that it has failed.
 """
 
@@ -8,16 +9,17 @@ import re
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
+from itertools import product
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from dspark.app.doctor.checks import CannotCheckError, DoctorOutcome, DoctorVerdict, MismatchError
 from dspark.bench import greedy_answers, served_drafts
 from dspark.bench.drafter_round import write_qwen_with_head
-from dspark.bench.streamed_completions import call
+from dspark.bench.streamed_completions import ask_at_once, call
 from dspark.errors import UserError
 from dspark.models.engines import register
-from dspark.models.engines.engine import AUTO, LLAMA, ModelEngineOptions
+from dspark.models.engines.engine import AUTO, CUDA, LLAMA, ModelEngineOptions
 from dspark.targets.source import open_target
 
 _TINY_QWEN = {
@@ -29,7 +31,7 @@ _TINY_QWEN = {
     "ssm.time_step_rank": 2,
     "ssm.inner_size": 256,
 }
-_SERVER_OPTIONS = ("--slots", "2", "--max-context", "1024", "--fixed-depth", "--draft-deadline-ms", "10000")
+_SERVER_OPTIONS = ("--slots", "4", "--max-context", "1024", "--fixed-depth", "--draft-deadline-ms", "10000")
 """The options of every server. The last two make each step verify drafts, even where drafts are slower."""
 
 
@@ -58,6 +60,8 @@ def check_server(target: str, options: Sequence[str], is_smollm2: bool, timing_s
     with _serve_on_gpu(["--target", target, *options]) as (url, placement):
         startup_s = time.monotonic() - started_s
         comparison = _compare_greedy_text(url, needs_drafter=is_smollm2, expects_real_answers=is_smollm2)
+        if call(url, "/version")["engine"]["engine"] == CUDA:
+            comparison += f"; {check_equal_texts(url)}"
         # A user's model may have no chat template.
         arms = {
             temperature: served_drafts.ask_both_ways(url, temperature, is_smollm2, timing_s / 2, print)
@@ -67,6 +71,27 @@ def check_server(target: str, options: Sequence[str], is_smollm2: bool, timing_s
     return DoctorOutcome(
         DoctorVerdict.PASSED, f"it starts in {startup_s:.0f} s, {placement}; {comparison}", table=table
     )
+
+
+def check_equal_texts(url: str) -> str:
+    """Require the same greedy and seeded texts with and without drafts, alone and in a batch."""
+
+    def ask_all(temperature: int, has_drafts: bool, is_batched: bool) -> list[str]:
+        fields = {"max_tokens": greedy_answers.ANSWER_TOKENS, "ignore_eos": True, "seed": 1, "temperature": temperature}
+        fields |= {"dspark_speculate": has_drafts}
+        salt = f"{temperature} {has_drafts} {is_batched}"
+        bodies = [{**fields, "prompt": prompt, "cache_salt": salt} for prompt in greedy_answers.PROMPTS]
+        batches = [bodies] if is_batched else [[body] for body in bodies]
+        return [answer.text for batch in batches for answer in ask_at_once(url, batch)]
+
+    for kind, temperature in (("greedy", 0), ("seeded", 1)):
+        texts = {case: ask_all(temperature, *case) for case in product((False, True), repeat=2)}
+        for (has_drafts, is_batched), actual_texts in texts.items():
+            for expected, actual in zip(texts[False, False], actual_texts, strict=True):
+                if actual != expected:
+                    case = f"{'with' if has_drafts else 'without'} drafts, {'in a batch' if is_batched else 'alone'}"
+                    raise MismatchError(f"a {kind} text changes {case}\n{expected!r}\n{actual!r}")
+    return "greedy and seeded texts are equal with and without drafts, alone and in a batch"
 
 
 def check_llama_mtp_head(options: Sequence[str]) -> str:
@@ -94,7 +119,8 @@ def _describe_placement(url: str, start_lines: Sequence[str]) -> str:
     """Say where the server computes. Raises CannotCheckError if llama.cpp has left the whole model on the CPU."""
     facts = call(url, "/version")["engine"]
     if facts["engine"] != LLAMA:
-        return f"in {facts['dtype']} on {facts['device']}"
+        kernels = f" with the kernels {facts['kernels']}" if facts["engine"] == CUDA else ""
+        return f"in {facts['dtype']} on {facts['device']}{kernels}"
     placement = re.search(r"(\d+) of \d+ layers on \w+", "\n".join(start_lines))
     if placement is None or int(placement[1]) == 0:
         raise CannotCheckError("the server has put no layer on the GPU: end the programs that hold its VRAM")

@@ -5,14 +5,17 @@ cores with the servers. Nothing is retried.
 """
 
 import http.client
+import io
 import json
+import selectors
+import socket
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from dataclasses import dataclass, field
 from itertools import pairwise
-from typing import Any
+from typing import Any, cast
 from urllib.parse import urlsplit
 
 from dspark.bench.metrics_reading import MetricsReading
@@ -22,6 +25,9 @@ from dspark.process import http_client
 SILENCE_S = 300.0
 """Longest silence of a connection before the request counts as failed."""
 Body = Mapping[str, Any]
+Pieces = list[tuple[float, bytes]]
+"""The parts of a response, each with its arrival time."""
+_STREAMING = {"stream": True, "stream_options": {"include_usage": True}}
 
 
 class RequestFailed(UserError):
@@ -93,7 +99,7 @@ def ask_together(
 
 def ask(url: str, body: Body) -> TimedCompletion:
     """Stream and time a completion, or a chat if `body` has messages. Raises RequestFailed."""
-    pieces: list[tuple[float, bytes]] = []
+    pieces: Pieces = []
     began_s = time.perf_counter()
     with open_stream(url, body) as response:
         while piece := response.read1(65536):
@@ -102,8 +108,86 @@ def ask(url: str, body: Body) -> TimedCompletion:
 
 
 def open_stream(url: str, body: Body) -> AbstractContextManager[http.client.HTTPResponse]:
-    path = "/v1/chat/completions" if "messages" in body else "/v1/completions"
-    return _response(url, path, {**body, "stream": True, "stream_options": {"include_usage": True}}, SILENCE_S)
+    return _response(url, _path_of(body), {**body, **_STREAMING}, SILENCE_S)
+
+
+def _path_of(body: Body) -> str:
+    return "/v1/chat/completions" if "messages" in body else "/v1/completions"
+
+
+def ask_at_once(url: str, bodies: Sequence[Body]) -> list[TimedCompletion]:
+    """Stream and time all requests at once. Raises RequestFailed if one fails.
+
+    One thread stores the raw bytes of all sockets. With a thread for each of hundreds of streams, the client would be
+    slower than a GPU.
+    """
+    address = urlsplit(url)
+    requests = [_encode_request(address.netloc, body) for body in bodies]
+    streams: list[tuple[float, Pieces]] = []
+    try:
+        with ExitStack() as exits, selectors.DefaultSelector() as selector:
+            for request in requests:
+                connection = socket.create_connection((address.hostname, address.port), SILENCE_S)
+                exits.enter_context(connection)
+                pieces: Pieces = []
+                streams.append((time.perf_counter(), pieces))
+                selector.register(connection, selectors.EVENT_READ, (connection, pieces))
+                connection.sendall(request)
+            _receive_until_closed(selector)
+        return [_read(began_s, _decode_response(pieces)) for began_s, pieces in streams]
+    except (OSError, http.client.HTTPException, json.JSONDecodeError) as error:
+        raise RequestFailed(f"{type(error).__name__}: {error}") from None
+
+
+def _encode_request(host: str, body: Body) -> bytes:
+    content = json.dumps({**body, **_STREAMING}).encode()
+    head = f"POST {_path_of(body)} HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n"
+    return f"{head}Content-Type: application/json\r\nContent-Length: {len(content)}\r\n\r\n".encode() + content
+
+
+def _receive_until_closed(selector: selectors.BaseSelector) -> None:
+    while selector.get_map():
+        if not (readable := selector.select(SILENCE_S)):
+            raise TimeoutError("the server is silent")
+        for key, _ in readable:
+            connection, pieces = key.data
+            if piece := connection.recv(65536):
+                pieces.append((time.perf_counter(), piece))
+            else:
+                selector.unregister(connection)
+
+
+class _ReplayedSocket(io.RawIOBase):
+    """Gives recorded pieces to `http.client`. `arrival_s` is the time of the piece that was read last."""
+
+    def __init__(self, pieces: Pieces) -> None:
+        self._pieces = iter(pieces)
+        self._unread = b""
+        self.arrival_s = 0.0
+
+    def makefile(self, mode: str) -> io.BufferedReader:
+        return io.BufferedReader(self)
+
+    def readable(self) -> bool:
+        return True
+
+    def readinto(self, buffer: Any) -> int:
+        if not self._unread:
+            self.arrival_s, self._unread = next(self._pieces, (self.arrival_s, b""))
+        size = min(len(buffer), len(self._unread))
+        buffer[:size] = self._unread[:size]
+        self._unread = self._unread[size:]
+        return size
+
+
+def _decode_response(raw_pieces: Pieces) -> Pieces:
+    """Return the pieces of a response's content, without its headers and HTTP's framing."""
+    replay = _ReplayedSocket(raw_pieces)
+    response = http.client.HTTPResponse(cast(socket.socket, replay))
+    response.begin()
+    if response.status != 200:
+        raise RequestFailed(f"{response.status}: {response.read(2000).decode('utf-8', 'replace')}")
+    return [(replay.arrival_s, piece) for piece in iter(response.read1, b"")]
 
 
 @contextmanager

@@ -94,6 +94,10 @@ def _norms(sizes: Metadata, *names: str) -> Shapes:
     return {f"{name}.weight": (sizes["embedding_length"],) for name in names}
 
 
+def _qwen3_layer(sizes: Metadata, _number: int) -> Shapes:
+    return _norms(sizes, "attn_norm") | _attention(sizes) | _norms(sizes, "ffn_norm") | _mlp(sizes)
+
+
 def _qwen3_moe_layer(sizes: Metadata, _number: int) -> Shapes:
     return _norms(sizes, "attn_norm") | _attention(sizes) | _norms(sizes, "ffn_norm") | _experts(sizes)
 
@@ -236,6 +240,18 @@ def _is_prime(number: int) -> bool:
     return all(number % divisor for divisor in range(2, math.isqrt(number) + 1))
 
 
+_QWEN3_8B = {
+    "block_count": 36,
+    "context_length": 40_960,
+    "embedding_length": 4096,
+    "feed_forward_length": 12_288,
+    "attention.head_count": 32,
+    "attention.head_count_kv": 8,
+    "attention.key_length": 128,
+    "attention.value_length": 128,
+    "attention.layer_norm_rms_epsilon": 1e-6,
+    "rope.freq_base": 1e6,
+}
 _QWEN3_30B_A3B = {
     "block_count": 48,
     "context_length": 40_960,
@@ -377,6 +393,7 @@ def _gemma4(
 
 MODELS = {
     "qwen3-30b-a3b": PublishedModelSizes("qwen3moe", 151_936, False, _QWEN3_30B_A3B, _qwen3_moe_layer),
+    "qwen3-8b": PublishedModelSizes("qwen3", 151_936, False, _QWEN3_8B, _qwen3_layer),
     "qwen3.5-4b": PublishedModelSizes("qwen35", 248_320, True, _QWEN3_5_4B, _qwen3_5_layer, thinks=True),
     "qwen3.5-9b": PublishedModelSizes("qwen35", 248_320, False, _QWEN3_5_9B, _qwen3_5_layer, thinks=True),
     "qwen3.8-27b": PublishedModelSizes("qwen35", 248_320, False, _QWEN3_8_27B, _qwen3_5_layer, thinks=True),

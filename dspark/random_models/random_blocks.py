@@ -5,7 +5,8 @@ and only the blocks' scales are set.
 """
 
 from collections.abc import Iterator
-from functools import cache
+from functools import cache, lru_cache
+from itertools import pairwise
 
 import gguf
 import numpy as np
@@ -15,6 +16,8 @@ from numpy.typing import NDArray
 _POOL_BLOCKS = 262_147
 """The blocks in each format's cyclic pool. It is a prime, so only an n-gram table is long enough to repeat a row."""
 _CHUNK_BLOCKS = 32_768
+_BF16_POOL_WEIGHTS = 1_048_583
+"""The weights in a cyclic pool of bf16. It is a prime too."""
 _SCALE_FIELDS = {Format.Q8_0: {0: 1.0}, Format.Q5_0: {0: 1.0}, Format.Q4_K: {0: 1.0, 2: 7.5}, Format.Q6_K: {208: 1.0}}
 """A block's fp16 scales, as {byte offset: relative size}. Q4_K's second scale centres its weights on zero."""
 
@@ -27,7 +30,10 @@ class RandomBlocks:
 
     def matrix(self, kind: Format, row_stds: NDArray[np.float32], columns: int) -> Iterator[NDArray[np.generic]]:
         """Yield a matrix in chunks of whole rows, with mean 0 and the standard deviation `row_stds[i]` in row i."""
-        if kind in (Format.F32, Format.F16, Format.BF16):
+        if kind == Format.BF16:
+            yield from self._bf16_matrix(row_stds, columns)
+            return
+        if kind in (Format.F32, Format.F16):
             yield gguf.quantize(
                 self._random.standard_normal((len(row_stds), columns), np.float32) * row_stds[:, None], kind
             )
@@ -43,6 +49,24 @@ class RandomBlocks:
             )
             _set_scales(kind, blocks.reshape(len(scales), row_blocks, -1), scales[:, None])
             yield blocks
+
+    def _bf16_matrix(self, row_stds: NDArray[np.float32], columns: int) -> Iterator[NDArray[np.generic]]:
+        """Yield views of pools, so that a model is written as fast as memory is copied."""
+        start = int(self._random.integers(_BF16_POOL_WEIGHTS))
+        chunk_rows = _BF16_POOL_WEIGHTS // columns
+        std_changes = np.flatnonzero(row_stds[1:] != row_stds[:-1]) + 1
+        chunk_edges = sorted({*range(0, len(row_stds), chunk_rows), *std_changes.tolist(), len(row_stds)})
+        for first_row, end_row in pairwise(chunk_edges):
+            offset = (start + first_row * columns) % _BF16_POOL_WEIGHTS
+            weights = _bf16_pool(float(row_stds[first_row]))[offset : offset + (end_row - first_row) * columns]
+            yield weights.reshape(-1, columns).view(np.uint8)
+
+
+@lru_cache(maxsize=16)
+def _bf16_pool(std: float) -> NDArray[np.uint16]:
+    """Return a pool of bf16 weights twice in a row, so that no chunk has to wrap around."""
+    weights = np.random.default_rng(0).standard_normal(_BF16_POOL_WEIGHTS, np.float32) * np.float32(std)
+    return np.tile(gguf.quantize(weights, Format.BF16).view(np.uint16), 2)
 
 
 def _set_scales(kind: Format, blocks: NDArray[np.uint8], scales: NDArray[np.float32]) -> None:

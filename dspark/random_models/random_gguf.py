@@ -38,7 +38,11 @@ from dspark.random_models.gguf_writer import declare_tensor, new_gguf, stored_by
 from dspark.random_models.published_sizes import MODELS, NGRAM_TABLE, Metadata, PublishedModelSizes, ngram_heads
 from dspark.random_models.random_blocks import RandomBlocks
 
-MIXES = {"Q4_K_M": gguf.LlamaFileType.MOSTLY_Q4_K_M, "Q8_0": gguf.LlamaFileType.MOSTLY_Q8_0}
+MIXES = {
+    "Q4_K_M": gguf.LlamaFileType.MOSTLY_Q4_K_M,
+    "Q8_0": gguf.LlamaFileType.MOSTLY_Q8_0,
+    "BF16": gguf.LlamaFileType.MOSTLY_BF16,
+}
 """The quantisation presets of `llama-quantize`, each of which is a mix of formats."""
 _RESIDUAL_WRITER_NAMES = (".attn_output", ".ssm_out", ".ffn_down", ".ple_value")
 """The matrices whose outputs are added to the residual stream."""
@@ -98,7 +102,7 @@ def choose_tensor_formats(model: PublishedModelSizes, mix: str) -> dict[str, For
         raise UserError(f"--mix {mix}: use {' or '.join(MIXES)}")
     shapes = model.shapes()
     matrices = [name for name, shape in shapes.items() if len(shape) > 1 and not _contains_any(name, _FP32_NAME_PARTS)]
-    base_format = Format.Q8_0 if mix == "Q8_0" else Format.Q4_K
+    base_format = Format.Q4_K if mix == "Q4_K_M" else Format[mix]
     tensor_formats = dict.fromkeys(shapes, Format.F32) | dict.fromkeys(matrices, base_format)
     if mix == "Q4_K_M":  # the most sensitive tensors get more bits
         tensor_formats["token_embd.weight" if model.tied else "output.weight"] = Format.Q6_K
@@ -134,11 +138,12 @@ def write(
     *,
     hollow: bool = False,
     vocabulary: GgufTokenizer | None = None,
+    fsync: bool = True,
 ) -> None:
     """Write the model atomically. Raises UserError, and then leaves no file.
 
     A `hollow` model is a sparse file, with holes in place of the matrices. `vocabulary` has the first tokens. By
-    default they are SmolLM2's, which give realistic token counts.
+    default they are SmolLM2's, which give realistic token counts. Without `fsync`, it does not wait for the disk.
     """
     tensor_formats = choose_tensor_formats(model, mix)
     shapes = model.shapes()
@@ -155,7 +160,7 @@ def write(
         tokenizer = padded_tokenizer(model, vocabulary or GgufFile(embedded_gguf()).tokenizer())
         blocks = RandomBlocks()
         written_bytes = 0
-        with exit_on_signals(), shared_files.replacing(file, partial_file, fsync=True):
+        with exit_on_signals(), shared_files.replacing(file, partial_file, fsync=fsync):
             _write_header(partial_file, model, mix, tokenizer)
             with partial_file.open("r+b") as out:
                 out.seek(0, os.SEEK_END)

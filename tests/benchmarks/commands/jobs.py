@@ -6,22 +6,33 @@ from typing import Annotated
 
 import typer
 
-from dspark.bench.options import progress
+from dspark.bench.options import progress, split_options
 from dspark.errors import UserError
 from dspark.process.output import plots, tables
 
 _Result = Annotated[
-    Path, typer.Argument(help="The JSON file of the result. Jobs that it has are skipped. The picture lies beside it.")
+    Path,
+    typer.Argument(
+        help="The JSON file of the result. Jobs that it has are skipped. The picture lies beside it. With --device, "
+        "the folder of the results."
+    ),
 ]
 _Models = Annotated[
     Path | None,
-    typer.Option(exists=True, file_okay=False, help="The folder of the models, with the catalogue's names."),
+    typer.Option(
+        exists=True,
+        file_okay=False,
+        help="The folder of the models, with the catalogue's names. With --device, where to keep the random ones.",
+    ),
 ]
 _Python = Annotated[
     Path | None, typer.Option(exists=True, dir_okay=False, help="A Python with sentence-transformers and ONNX Runtime.")
 ]
 _Against = Annotated[
     Path | None, typer.Option(exists=True, dir_okay=False, help="The `dspark` command of an earlier build.")
+]
+_Device = Annotated[
+    str | None, typer.Option(help="Test, check and time an NVIDIA GPU, such as 'cuda' or 'cuda:1', instead of the CPU.")
 ]
 _Page = Annotated[
     Path | None, typer.Option(exists=True, dir_okay=False, help="Write the table and the picture into this page.")
@@ -31,7 +42,7 @@ _Page = Annotated[
 def bench_jobs(
     result_file: _Result,
     models: _Models = None,
-    llama_server: Annotated[str | None, typer.Option(help="llama.cpp's llama-server, built for this CPU.")] = None,
+    llama_server: Annotated[str | None, typer.Option(help="llama.cpp's llama-server, built for this machine.")] = None,
     ik_server: Annotated[str | None, typer.Option(help="ik_llama.cpp's llama-server, built for this CPU.")] = None,
     python: _Python = None,
     against: _Against = None,
@@ -40,8 +51,21 @@ def bench_jobs(
     again: Annotated[bool, typer.Option("--again", help="Also measure jobs that the result has already.")] = False,
     trial: Annotated[bool, typer.Option("--trial", help="Only check that each job runs, once and shrunk.")] = False,
     page: _Page = None,
+    device: _Device = None,
+    engine: Annotated[str, typer.Option(help="With --device, the engine of dspark's servers.")] = "cuda",
+    serve_args: Annotated[str, typer.Option(help="With --device, more options for dspark's timed servers.")] = "",
 ) -> None:
     """Time every job beside its fastest peer, or without --models show the stored result. Exit with 1 if one fails."""
+    if device:
+        from tests.benchmarks.jobs.gpu.plan import check_gpu
+        from tests.benchmarks.jobs.gpu.setting import GpuSetting
+
+        with tempfile.TemporaryDirectory() as scratch:
+            arguments = split_options(serve_args, "--serve-args")
+            setting = GpuSetting(str(result_file), str(models or scratch), device, engine, arguments, trial)
+            has_passed = check_gpu(setting, job or (), llama_server, 60 * minutes)
+        raise typer.Exit(0 if has_passed else 1)
+
     from dspark.bench.runner import BenchRunner
     from tests.benchmarks.jobs import catalogue, measuring, report
     from tests.benchmarks.jobs.results import read_results, write_results

@@ -201,6 +201,24 @@ def test_drafts_may_change_a_greedy_answer_only_at_a_near_tie():
         compare([1, 2])
 
 
+def test_equal_texts_pass_and_a_change_in_one_case_is_named(tiny_endpoint, monkeypatch):
+    monkeypatch.setattr(greedy_answers, "ANSWER_TOKENS", 6)
+    assert "texts are equal" in server_check.check_equal_texts(tiny_endpoint.url)
+    ask_at_once = server_check.ask_at_once
+
+    def ask_with_another_seed_in_batches(url, bodies):
+        return ask_at_once(url, [body | {"seed": len(bodies)} for body in bodies])
+
+    monkeypatch.setattr(server_check, "ask_at_once", ask_with_another_seed_in_batches)
+    with pytest.raises(MismatchError, match="a seeded text changes without drafts, in a batch"):
+        server_check.check_equal_texts(tiny_endpoint.url)
+
+
+def test_a_refusal_among_many_streams_is_reported(tiny_endpoint):
+    with pytest.raises(UserError, match=r"^400: .*max_tokens"):
+        server_check.ask_at_once(tiny_endpoint.url, [{"prompt": "a"}, {"prompt": "a", "max_tokens": "many"}])
+
+
 @pytest.mark.slow
 def test_two_ranks_exchange_tensors_and_a_wrong_sum_fails(monkeypatch):
     """gloo stands in for NCCL."""
@@ -260,7 +278,7 @@ def test_on_the_mock_a_crash_and_a_hang_cost_no_other_result(tmp_path):
     page = read_page_with_crash_and_hang(report, tmp_path)
     assert "| torch, cuda:7 |" in page
     assert "secret-model" not in page
-    assert "In all: 9 passed, 2 FAILED, 6 not checked." in page
+    assert "In all: 10 passed, 2 FAILED, 6 not checked." in page
 
 
 @pytest.mark.slow
