@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from dspark.app.serving.local_worker import LocalWorker
 
 pytest_plugins = [
+    "tests.support.kernel_gpu",
     "tests.support.required",
     "tests.support.shared_costs",
     "tests.support.tiers",

@@ -15,7 +15,7 @@ from msgspec import Struct, field
 from dspark.drafters.answers.memory import AnswerMemory
 from dspark.images.interface import ImageEncoder, NoImageEncoder
 from dspark.models.config import ModelConfigError
-from dspark.models.engines.engine import ModelEngine
+from dspark.models.engines.engine import CUDA, ModelEngine
 from dspark.models.files import kept_files
 from dspark.models.files.gguf_container import gguf_paths
 from dspark.models.files.weight_digests import file_digest
@@ -42,6 +42,7 @@ from dspark_spark.drafting.workers_file import WorkersWatch
 from dspark_spark.engine.cache.prefix_files import PrefixFiles
 from dspark_spark.engine.engine import Engine
 from dspark_spark.engine.expected_times import ExpectedTimes
+from dspark_spark.engine.model_runner import ModelRunner
 from dspark_spark.engine.prompt_lookup.earlier_answers import EarlierAnswers
 from dspark_spark.engine.runner import EngineRunner
 from dspark_spark.engine.settings import EngineSettings
@@ -177,7 +178,8 @@ class _WeightlessParts(NamedTuple):
 
 def _open_weightless_parts(pair: ModelPair, settings: SparkSettings, prefix_files_digest: str) -> _WeightlessParts:
     options = settings.options
-    drafter = pair.drafter if settings.has_remote_workers or settings.local_drafter else None
+    has_workers = settings.has_remote_workers or settings.local_drafter is not None
+    drafter = pair.drafter if has_workers or pair.drafts_in_round else None
     # Only adaptive depth measures when prompt lookup beats the drafter, so at a fixed depth the drafter always runs.
     lookup = pair.lookup_settings(drafter is not None and options.drafting.copy and settings.engine.adaptive_depth)
     tokenizer = pair.tokenizer().with_template(options.chat_template) if options.chat_template else pair.tokenizer()
@@ -186,7 +188,9 @@ def _open_weightless_parts(pair: ModelPair, settings: SparkSettings, prefix_file
     if (prefix_folder := settings.model.prefix_cache_dir) is not None:
         capacity_bytes = int(settings.model.prefix_cache_dir_gib * 2**30)
         prefix_files = PrefixFiles(expand_home(prefix_folder), capacity_bytes, prefix_files_digest)
-    draft_source, watch = _connect_drafters(settings, drafter, pair.outline, tokenizer) if drafter else (None, None)
+    if drafter is None or not has_workers:
+        return _WeightlessParts(tokenizer, drafter, lookup, answers, prefix_files, drafts=None, watch=None)
+    draft_source, watch = _connect_drafters(settings, drafter, pair.outline, tokenizer)
     return _WeightlessParts(tokenizer, drafter, lookup, answers, prefix_files, draft_source, watch)
 
 
@@ -228,6 +232,7 @@ def build(pair: ModelPair, settings: SparkSettings) -> LoadedVerifier:
         lookup_settings=lookup,
         answers=answers,
         files=prefix_files,
+        model_runner=_load_cuda_runner(pair, settings, model, parts),
     )
     if isinstance(settings.local_drafter, InProcessDrafter):
         try:
@@ -269,6 +274,25 @@ def build(pair: ModelPair, settings: SparkSettings) -> LoadedVerifier:
         group_facts=load_target.group_facts,
         image_encoder=settings.image_encoder,
     )
+
+
+def _load_cuda_runner(
+    pair: ModelPair, settings: SparkSettings, model: Target, parts: _WeightlessParts
+) -> ModelRunner | None:
+    """Return the runner that keeps a round on the GPU, or None for another engine, or if workers draft."""
+    if pair.engine.name != CUDA or parts.drafts is not None:
+        return None
+    from dspark_spark.cuda_runner.loading import load_runner
+
+    max_prefill_tokens = settings.engine.max_num_batched_tokens
+    favours_repetition = settings.options.drafting.copy
+    try:
+        return load_runner(
+            model, pair.outline, parts.drafter, max_prefill_tokens, favours_repetition=favours_repetition
+        )
+    except ModelConfigError as error:
+        parts.close()
+        raise LocalDrafterError(str(error)) from None
 
 
 def _with_pipeline_cache_limits(settings: SparkSettings) -> EngineSettings:

@@ -19,6 +19,7 @@ import os
 import subprocess
 import sys
 import threading
+import time
 import weakref
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, nullcontext
@@ -32,6 +33,8 @@ from torch import Tensor
 from torch.overrides import TorchFunctionMode
 from torch.utils._python_dispatch import TorchDispatchMode  # where torch's manual, "Extending torch", has it
 
+from dspark.models.engines.on_cuda import trial
+from dspark.models.engines.on_cuda.paged_attention import PagedOperators
 from dspark.process.children import link
 from tests.lab.fake_graphs import graph_functions
 
@@ -103,6 +106,12 @@ def _fresh(result: object, given: Sequence[Tensor]) -> list[Tensor]:
     return [t for t in tensors_in(result) if id(t.untyped_storage()) not in old]
 
 
+class CapturedReference(PagedOperators):
+    """The reference operators of the engine `cuda`. On the mock, graphs can capture them as they would the kernels."""
+
+    can_capture = True
+
+
 class FakeCuda:
     """A context in which the machine has `devices` GPUs, which share `capacity` bytes of VRAM.
 
@@ -144,6 +153,8 @@ class FakeCuda:
         self._exits.enter_context(mock.patch.multiple(torch.cuda, **_cuda_functions(self)))
         # In a CUDA build of torch, its optimisers would look for the real card's stream.
         self._exits.enter_context(mock.patch.object(torch.accelerator, "current_accelerator", return_value=None))
+        if not os.environ.get("TRITON_INTERPRET"):
+            self._exits.enter_context(mock.patch.object(trial, "choose_operators", return_value=CapturedReference()))
         self._exits.enter_context(_Calls(self))
         return self
 
@@ -416,6 +427,10 @@ def _cuda_functions(gpu: FakeCuda) -> dict[str, Any]:
 
         def record(self, stream: object = None) -> None:
             self._recorded = gpu.waits
+            self._recorded_s = time.perf_counter()
+
+        def elapsed_time(self, end: Event) -> float:
+            return 1000 * (end._recorded_s - self._recorded_s)
 
         def query(self) -> bool:
             return gpu.waits > self._recorded
@@ -436,6 +451,7 @@ def _cuda_functions(gpu: FakeCuda) -> dict[str, Any]:
         wait_event = wait_stream
 
     card = SimpleNamespace(name=NAME, total_memory=gpu.capacity, major=9, minor=0, is_integrated=gpu.is_integrated)
+    card.multi_processor_count = 2  # so that products take large tiles, of which the interpreter needs fewer
     return {
         "Event": Event,
         "Stream": Stream,

@@ -27,13 +27,15 @@ class Proposal(Struct, frozen=True):
     """Draft tokens, as target ids, and the distribution that each was drawn from.
 
     `confidences` are the drafter's estimates in [0, 1], made before each draw, or 1 where it has none. `from_lookup`
-    marks drafts from prompt lookup, which the verifier made without any worker.
+    marks drafts from prompt lookup, which the verifier made without any worker. A proposal that `is_pending` has
+    placeholders for its tokens, which a drafter on the target's GPU will draw during the pass.
     """
 
     tokens: list[int]
     rows: Sequence[ProposalRow]
     confidences: tuple[float, ...] = ()
     from_lookup: bool = False
+    is_pending: bool = False
 
     def cut(self, depth: int) -> Proposal:
         """Return the proposal with only its first `depth` drafts."""

@@ -18,12 +18,15 @@ from dspark.sampling.grammar import GrammarError
 from dspark.sampling.logit_edits import BlockStates
 from dspark.sampling.processors import LogitsError, NothingLeftError, greedy_token, target_row
 from dspark.sampling.row import Int64s
-from dspark.sampling.tickets import one_hot_tickets
+from dspark.sampling.tickets import ResidualIdentityError, one_hot_tickets
 from dspark.sampling.verify import sample_target_only, verify_greedy, verify_match, verify_ratio
 from dspark.startup.speculative import RejectionMethod
 from dspark_proto import Lane
 from dspark_spark.drafting.proposals import Proposal
 from dspark_spark.engine.sequence import Sequence
+
+REQUEST_ERRORS = (LogitsError, GrammarError, ResidualIdentityError)
+"""The errors of sampling that end only their own request."""
 
 
 class TargetRows:
@@ -67,6 +70,13 @@ class TargetRows:
         if index == 0:
             raise error
         self.dead_end = index
+
+
+def judge(sequence: Sequence, logits: Logits, proposal: Proposal | None, method: RejectionMethod) -> tuple[int, int]:
+    """Return the number of accepted drafts and the token after them, with or without a proposal."""
+    if proposal is None:
+        return 0, sample(sequence, logits)
+    return verify_proposal(sequence, logits, proposal, method)
 
 
 def verify_proposal(

@@ -134,7 +134,7 @@ class EngineBridge:
     def describe(self) -> dict[str, object]:
         """Return the engine's part of /ready: its settings, its load, and the state of its draft workers."""
         link = self._runner.link  # the connection to the draft workers
-        state: dict[str, object] = {"worker": "none"}
+        state: dict[str, object] = {"worker": "up" if self._runner.core.model_runner.drafts_in_round else "none"}
         if link is not None:
             state = {"worker": "up" if link.up else "down", "worker_reconnects": link.counts.reconnects}
             if link.last_error:

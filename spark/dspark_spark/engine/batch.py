@@ -89,6 +89,10 @@ class ForwardBatch:
         """Return the requests whose chunk completes their prefill, so that they sample a token."""
         return [sequence for sequence, chunk_tokens in self.prefilling if chunk_tokens == sequence.prefill_left]
 
+    def sampling(self) -> list[tuple[Sequence, Proposal | None]]:
+        """Return the requests that sample a token, each with its proposal, in the order of their logits."""
+        return self.decoding + [(sequence, None) for sequence in self.completing()]
+
     def scored(self) -> list[tuple[Sequence, range]]:
         """Return the requests that want prompt logprobs, each with the rows that predict one of its prompt tokens."""
         scored = []

@@ -10,12 +10,11 @@ from collections.abc import Hashable
 from dspark.drafters.draft_window import max_running_taps
 from dspark.models.segments import Taps
 from dspark.startup.speculative import ResolvedDrafter
-from dspark_proto import Lane
 from dspark_spark.drafting.client import DraftClient
 from dspark_spark.drafting.images import ShiftedTokens
 from dspark_spark.drafting.source import DraftSource
 from dspark_spark.drafting.tap_store import BLOCK, TapStore
-from dspark_spark.engine.lanes import MATCH_DRAFT_TEMPERATURE, TRUNCATED_TEMPERATURE_SHARE
+from dspark_spark.engine.lanes import choose_draft_temperature
 from dspark_spark.engine.sequence import Sequence
 
 
@@ -63,7 +62,7 @@ class DraftContexts:
                 sequence.slot,
                 sequence.tokens if text_tokens is None else ShiftedTokens(text_tokens, text_start),
                 lane=sequence.lane,
-                temperature=self._draft_temperature(sequence),
+                temperature=choose_draft_temperature(sequence.lane, sequence.policy, self.client.drafter),
                 seed=sequence.seed,
                 computed=sequence.computed - (0 if partial_block_taps is None else len(partial_block_taps)),
                 salt=sequence.images.add_to_salt(salt),
@@ -105,15 +104,3 @@ class DraftContexts:
     def end(self, sequence: Sequence) -> None:
         if sequence.lease is not None:
             self.client.end(sequence.lease)
-
-    def _draft_temperature(self, sequence: Sequence) -> float:
-        """Return the drafter's temperature. In the match mode, drafts guess the target's sample, so it is capped."""
-        configured_temperature = self.client.drafter.draft_temperature
-        policy = sequence.policy
-        if sequence.lane is Lane.GREEDY:
-            return 0.0
-        if configured_temperature is not None:
-            return configured_temperature
-        if sequence.lane is Lane.MATCH:
-            return min(policy.temperature, MATCH_DRAFT_TEMPERATURE)
-        return TRUNCATED_TEMPERATURE_SHARE * policy.temperature if policy.truncates else policy.temperature

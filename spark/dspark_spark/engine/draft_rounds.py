@@ -13,10 +13,12 @@ Invariant: sources and depths are chosen before any draft is sampled, and never 
 from dspark.sampling.dyadic import OneHotRows
 from dspark.startup.speculative import PromptLookupSettings
 from dspark_proto import Lane
+from dspark_proto.limits import DEPTH_MAX
 from dspark_spark.drafting.client import Ask, DraftClient, PendingRound
 from dspark_spark.drafting.proposals import Proposal
 from dspark_spark.engine.batch import ForwardBatch
 from dspark_spark.engine.draft_contexts import DraftContexts
+from dspark_spark.engine.model_runner import ModelRunner
 from dspark_spark.engine.pacing.backoff import BackoffState, SpeculationBackoff
 from dspark_spark.engine.pacing.depth import DepthPlanner
 from dspark_spark.engine.pacing.group_choice import GroupChoice
@@ -31,7 +33,7 @@ class DraftRounds:
     """The drafting rounds of all requests.
 
     `depth` is the most drafts that the drafter can propose. Without a `planner`, depths are fixed. `client` talks to
-    the workers, and without it only prompt lookup drafts.
+    the workers. Without it, only prompt lookup drafts, and any drafter that the `model_runner` has.
     """
 
     def __init__(
@@ -40,8 +42,13 @@ class DraftRounds:
         depth: int,
         groups: GroupChoice,
         planner: DepthPlanner | None,
-        lookup_settings: PromptLookupSettings | None = None,
+        lookup_settings: PromptLookupSettings | None,
+        model_runner: ModelRunner,
     ) -> None:
+        self._drafts_in_round = model_runner.drafts_in_round
+        self._max_sampled_rows = model_runner.max_sampled_rows
+        self._max_step_depth = DEPTH_MAX
+        """The most drafts of a request with which the current step stays within `_max_sampled_rows`."""
         self._lookup_settings = lookup_settings
         # A draft model may send fewer drafts than were asked for, so its drafts are counted when they arrive.
         self._counts_drafts_on_arrival = client is not None and client.reads_tokens
@@ -63,6 +70,8 @@ class DraftRounds:
         `joining` holds the requests that finish their prefill in this step. If speculation would be paused once they
         decode too, this step does not draft either.
         """
+        if self._max_sampled_rows is not None and decoding:
+            self._max_step_depth = (self._max_sampled_rows - len(joining)) // len(decoding) - 1
         depth_limits = {}
         lanes = []  # one for each request that can take a worker's drafts
         whole_batch = ForwardBatch([], [])
@@ -98,7 +107,7 @@ class DraftRounds:
 
     def expects_drafts(self, running: list[Sequence]) -> bool:
         """Return whether these requests are likely to get drafts once they all decode."""
-        lanes = frozenset(sequence.lane for sequence in running if sequence.lease is not None)
+        lanes = frozenset(sequence.lane for sequence in running if sequence.has_drafter)
         return self._planner is None or self._planner.will_draft(len(running), lanes)
 
     def max_grammar_drafts(self, sequence: Sequence) -> int:
@@ -111,7 +120,8 @@ class DraftRounds:
         return 0 if self._is_verification_expensive(max(1, self.backoff.load)) else self._lookup_settings.depth
 
     def join(self, sequence: Sequence) -> None:
-        """Tell the planner about a request that has got a slot."""
+        """Take in a request that has got a slot."""
+        sequence.drafts_in_round = self._drafts_in_round and sequence.request.speculate
         if self._planner is not None and sequence.drafts_under_grammar:
             self._planner.grammar_slots.add(sequence.slot)
 
@@ -155,21 +165,12 @@ class DraftRounds:
         """
         asks: list[Ask] = []
         reasons: dict[int, str] = {}
-        planned_depths = self._plan(batch, limits)
-        lookup_drafts: dict[int, Proposal] = {}
-        if self.backoff.state is not BackoffState.NO_LOOKUP:
-            lookup_drafts = self._choose_lookup_drafts(batch, planned_depths)
-        lookup_drafts |= _list_grammar_drafts(batch)
-        if lookup_drafts:
-            self.backoff.record_lookup_draft()
-            batch.decoding = [(sequence, lookup_drafts.get(sequence.slot)) for sequence, _ in batch.decoding]
-        elif self._planner is not None and all(planned_depths.values()) and self._planner.leaves_depth_to_drafter():
-            planned_depths = limits
-        for sequence, lookup_draft in batch.decoding:
+        planned_depths = self._propose_without_workers(batch, limits)
+        for sequence, proposal in batch.decoding:
             sequence.round += 1
-            if lookup_draft is not None:
-                tally.count_requested(len(lookup_draft.tokens))
-                sequence.counters.drafted += len(lookup_draft.tokens)
+            if proposal is not None:
+                tally.count_requested(len(proposal.tokens))
+                sequence.counters.drafted += len(proposal.tokens)
                 continue
             if (depth := planned_depths[sequence.slot]) and sequence.lease is not None:
                 asks.append(Ask(sequence.lease, depth, sequence.last_accepted, sequence.round))
@@ -192,6 +193,22 @@ class DraftRounds:
             self._planner.plan_ahead()
         return round_
 
+    def _propose_without_workers(self, batch: ForwardBatch, limits: dict[int, int]) -> dict[int, int]:
+        """Put the proposals that need no worker into the batch, and return the depths that are planned, by slot."""
+        planned_depths = self._plan(batch, limits)
+        lookup_drafts: dict[int, Proposal] = {}
+        if self.backoff.state is not BackoffState.NO_LOOKUP:
+            lookup_drafts = self._choose_lookup_drafts(batch, planned_depths)
+        lookup_drafts |= _list_grammar_drafts(batch, self._max_step_depth)
+        if lookup_drafts:
+            self.backoff.record_lookup_draft()
+            batch.decoding = [(sequence, lookup_drafts.get(sequence.slot)) for sequence, _ in batch.decoding]
+        elif self._planner is not None and all(planned_depths.values()) and self._planner.leaves_depth_to_drafter():
+            planned_depths = limits
+        if self._drafts_in_round:
+            batch.decoding = _add_pending_proposals(batch, planned_depths)
+        return planned_depths
+
     def _choose_lookup_drafts(self, batch: ForwardBatch, planned: dict[int, int]) -> dict[int, Proposal]:
         """Return, by slot, the prompt lookup drafts that beat a worker's `planned` drafts, or beat not drafting."""
         offers: dict[int, LookupDrafts] = {}
@@ -207,7 +224,7 @@ class DraftRounds:
             has_worker = planned[sequence.slot] > 0
             if (has_worker or is_expensive) and not proposer.may_have_long_match(has_worker):
                 continue
-            if offer := proposer.offer(sequence.depth_limit()):
+            if offer := proposer.offer(min(sequence.depth_limit(), self._max_step_depth)):
                 offers[sequence.slot] = offer
         if not offers or self._lookup_settings is None:
             return {}
@@ -218,7 +235,7 @@ class DraftRounds:
         else:
             min_survival = (
                 self._lookup_settings.min_acceptance_probability
-                if self._client is None
+                if self._client is None and not self._drafts_in_round
                 else choice.MIN_SURVIVAL_WITH_WORKER
             )
             depths = {slot: choice.choose_depth_by_survival(offer, min_survival) for slot, offer in offers.items()}
@@ -238,6 +255,12 @@ class DraftRounds:
 
     def _depth_limit(self, sequence: Sequence) -> int:
         """Return the most drafts that the drafter, the worker and the request's budgets allow."""
+        if sequence.drafts_in_round:
+            # Each draft needs a mask of the grammar, which would hold up all requests if that is slow.
+            grammar = None if sequence.edits is None else sequence.edits.grammar
+            if grammar is not None and grammar.costly:
+                return 0
+            return min(self.max_depth, self._max_step_depth, sequence.depth_limit())
         if sequence.lease is None or self._client is None:
             return 0
         return max(0, min(self.max_depth, self._client.depth_limit(sequence.lease), sequence.depth_limit()))
@@ -252,15 +275,27 @@ class DraftRounds:
         """Return the metric label that says why a request gets neither lookup drafts nor a worker's drafts."""
         if limit:
             return "adaptive_depth"
+        if sequence.drafts_in_round:
+            return "budget"
         if sequence.lease is None or self._link is None:
             return "speculation_off" if sequence.lookup is None else "no_copy"
         return "budget" if self._link.up else "worker_down"
 
 
-def _list_grammar_drafts(batch: ForwardBatch) -> dict[int, Proposal]:
+def _list_grammar_drafts(batch: ForwardBatch, max_depth: int) -> dict[int, Proposal]:
     """Return the grammar drafts by slot. Like lookup drafts they need no worker and no sampling, and count as such."""
     return {
         sequence.slot: Proposal(drafts, OneHotRows(drafts), from_lookup=True)
         for sequence, _ in batch.decoding
-        if (drafts := sequence.grammar_draft)
+        if (drafts := sequence.grammar_draft[:max_depth])
     }
+
+
+def _add_pending_proposals(batch: ForwardBatch, depths: dict[int, int]) -> list[tuple[Sequence, Proposal | None]]:
+    """Return the decoding requests, of which those without a proposal get one of the planned depth to be drawn."""
+    return [
+        (sequence, Proposal([0] * depth, (), is_pending=True))
+        if proposal is None and (depth := depths[sequence.slot])
+        else (sequence, proposal)
+        for sequence, proposal in batch.decoding
+    ]

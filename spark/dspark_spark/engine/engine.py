@@ -1,19 +1,21 @@
 """The engine: a state machine that makes one forward pass of the target in each step, and never waits.
 
-An engine step has eight stages:
+An engine step has nine stages:
 
     ADMIT    schedule requests, and copy cached prefixes
     ASK      ask the draft workers for draft tokens
     WAIT     let the caller wait for their replies
     READ     validate the replies, and build the batch
-    VERIFY   run the target's forward pass
+    VERIFY   run the target's forward pass, or launch it on a GPU
+    COLLECT  wait for that GPU
     JUDGE    accept or reject the drafts, and sample
     COMMIT   append the tokens to the requests
     RECORD   pass the step's times and counts to the depth planner and the metrics
 
 The caller runs one stage at a time, and owns the clock, the thread and all waiting. In a server the caller is `runner`,
 and in tests it may be a simulator with a virtual clock. Several ranks look like one `Target` to the engine (see
-`ranks.group_target` and `stages.pipeline_target`).
+`ranks.group_target` and `stages.pipeline_target`). VERIFY, COLLECT and JUDGE are the work of a `ModelRunner`. If that
+has the drafter on its GPU, ASK only plans the numbers of drafts, which VERIFY then draws.
 
 Prefill chunks and decoding requests share the forward pass. A decoding request contributes its *anchor*, which is its
 last committed token, and its drafts. Without drafts (no worker, a discarded round, no budget left, a depth of 0) it
@@ -26,7 +28,7 @@ Invariants:
 - Every random draw is keyed by (request seed, round, position, purpose), and a request's round number advances in every
   step that samples for it. In the *match* acceptance mode the key has no round, so speculation cannot change the text.
 - A failure inside one request, such as NaN logits, ends only that request.
-- Only ADMIT, VERIFY and JUDGE give the target work. So losing the target never leaves a commit half done.
+- Only ADMIT, VERIFY and JUDGE give work to a target that can be lost. So that never leaves a commit half done.
 
 Tokens that a grammar forces, and the text of a preempted request that resumes, are computed as prefill chunks. Ranks
 and workers therefore need no special case for them.
@@ -37,14 +39,12 @@ import math
 from collections import deque
 from collections.abc import Callable, Iterable
 from copy import replace
-from typing import cast
 
 from dspark.errors import GroupBrokenError
 from dspark.images.interface import ImageError
 from dspark.models.segments import Target
 from dspark.process.hardware.device_health import is_out_of_memory
 from dspark.sampling.grammar import GrammarError
-from dspark.sampling.logprobs import LogprobReader
 from dspark.sampling.processors import NothingLeftError, PolicyError
 from dspark.sampling.tickets import ResidualIdentityError
 from dspark.startup.speculative import PromptLookupSettings, ResolvedDrafter
@@ -53,7 +53,7 @@ from dspark_spark.drafting.leases import NS_PER_S
 from dspark_spark.drafting.proposals import Proposal
 from dspark_spark.drafting.source import DraftSource
 from dspark_spark.engine.api import Delta
-from dspark_spark.engine.batch import ForwardBatch, InterruptibleTarget
+from dspark_spark.engine.batch import ForwardBatch
 from dspark_spark.engine.cache import hand_over
 from dspark_spark.engine.cache.disk_tier import DiskTier
 from dspark_spark.engine.cache.hand_over import HandOverLimits
@@ -64,19 +64,20 @@ from dspark_spark.engine.cache_setup import configure_cache, limit_cache, make_c
 from dspark_spark.engine.draft_contexts import DraftContexts
 from dspark_spark.engine.draft_rounds import DraftRounds
 from dspark_spark.engine.events import CancelRequest, Event, StageOutput, StepStage, SubmitRequest
+from dspark_spark.engine.host_runner import HostRunner
 from dspark_spark.engine.image_embeddings import ImageEmbeddings
 from dspark_spark.engine.image_layout import lay_out_images
 from dspark_spark.engine.mask_waits import select_with_ready_masks
+from dspark_spark.engine.model_runner import ModelRunner
 from dspark_spark.engine.overlong import OverlongRequests
 from dspark_spark.engine.pacing.depth import DepthPlanner
 from dspark_spark.engine.pacing.early_stop import cut_at_forbidden_draft, cut_proposals, drop_useless_drafts
 from dspark_spark.engine.pacing.group_choice import GroupChoice
-from dspark_spark.engine.pacing.pass_times import PROFILED_TEXT, make_forward_timer
+from dspark_spark.engine.pacing.pass_times import PROFILED_TEXT
 from dspark_spark.engine.prefill import PrefillPlanner
 from dspark_spark.engine.prefill_tracker import PrefillTracker
 from dspark_spark.engine.prompt_lookup.earlier_answers import EarlierAnswers
 from dspark_spark.engine.scheduler import Scheduler
-from dspark_spark.engine.scoring import score
 from dspark_spark.engine.sequence import Sequence, new_sequence
 from dspark_spark.engine.settings import EngineSettings
 from dspark_spark.engine.speedup import record_decode_time
@@ -105,6 +106,7 @@ class Engine:
         lookup_settings: the settings of prompt lookup, or None to turn it off.
         answers: earlier answers to draft from. The engine closes it. Without it, workers remember no answers either.
         files: the folder of `--prefix-cache-dir`. The caller closes `disk_tier` after `shut_down`.
+        model_runner: what computes the steps, by default a `HostRunner`.
     """
 
     def __init__(
@@ -118,6 +120,7 @@ class Engine:
         lookup_settings: PromptLookupSettings | None = None,
         answers: EarlierAnswers | None = None,
         files: PrefixFiles | None = None,
+        model_runner: ModelRunner | None = None,
     ) -> None:
         target = model.description
         self.settings = settings
@@ -126,6 +129,7 @@ class Engine:
         self.link = link
         self.tokenizer = tokenizer
         self.vocab_size = target.vocab_size
+        self.model_runner = model_runner or HostRunner(drafter, target.vocab_size)
         self.stopwatch = LapStopwatch()
         drafter_depth = drafter.depth if drafter else 0
         max_drafts = max(drafter_depth, lookup_settings.depth if lookup_settings else 0)
@@ -134,11 +138,12 @@ class Engine:
         # Speculation
         self._answers = answers
         self._lookup_settings = lookup_settings
-        self._tap_layers = drafter.tap_layers if drafter else ()
         self._next_pump_s = 0.0
         self._got_all_drafts = False
         """Whether the last step got drafts for all its requests. Set only with adaptive depths and one worker."""
-        self.groups = GroupChoice(settings.request_groups, self.stopwatch.now_s)
+        self.groups = GroupChoice(
+            1 if self.model_runner.is_asynchronous else settings.request_groups, self.stopwatch.now_s
+        )
         self._pass_seconds = pass_seconds
         self.planner: DepthPlanner | None = None
         if settings.adaptive_depth and max_drafts:
@@ -151,12 +156,13 @@ class Engine:
                 has_constant_pass_time=target.has_constant_pass_time,
                 reuses_graph=target.reuses_graph,
                 verifies_separately=target.verifies_separately,
+                has_early_stop=not self.model_runner.drafts_in_round,
             )
         self.contexts: DraftContexts | None = None
         if drafter and link:
             self.contexts = make_draft_contexts(settings, cache_config, target, drafter, link)
         client = self.contexts.client if self.contexts else None
-        self.rounds = DraftRounds(client, drafter_depth, self.groups, self.planner, lookup_settings)
+        self.rounds = DraftRounds(client, drafter_depth, self.groups, self.planner, lookup_settings, self.model_runner)
 
         # Caching and scheduling
         self._cache_config = cache_config
@@ -186,7 +192,6 @@ class Engine:
         # The state machine
         self.stage = StepStage.ADMIT
         self.current_step = EngineStep(ForwardBatch([], []), [])
-        self._logprobs = LogprobReader(target.vocab_size)
         self._arrived: deque[Event] = deque()
         self.has_arrivals: Callable[[], bool] = lambda: False
         """Whether a new request or a cancellation is waiting for this step to end. The caller replaces it."""
@@ -198,6 +203,7 @@ class Engine:
             StepStage.WAIT: self._wait,
             StepStage.READ: self._read,
             StepStage.VERIFY: self._verify,
+            StepStage.COLLECT: self._collect,
             StepStage.JUDGE: self._judge,
             StepStage.COMMIT: self._commit,
             StepStage.RECORD: self._record,
@@ -242,9 +248,6 @@ class Engine:
         """
         settings = self.settings
         target = model.description
-        time_pass = self._pass_seconds
-        if self.planner is not None and time_pass is None:
-            time_pass = make_forward_timer(model, self.tokenizer.encode(PROFILED_TEXT))
         limits = self.cache_limits
         cache = make_cache(model, limit_cache(self._cache_config, limits), self.tokenizer, self.contexts)
         files = self.files
@@ -257,6 +260,14 @@ class Engine:
                 if self.disk_tier is not None:
                     self.disk_tier.store(text)
             self._carried_prefixes = None
+        self.model_runner.attach_target(model, cache.kv_cache)
+        time_pass = self._pass_seconds
+        if self.planner is not None and time_pass is None:
+            try:
+                time_pass = self.model_runner.make_pass_timer(self.tokenizer.encode(PROFILED_TEXT))
+            except BaseException:
+                self.model_runner.detach_target()
+                raise
         self.model = model
         self.cache = cache
         self.scheduler.attach_cache(cache)
@@ -298,6 +309,7 @@ class Engine:
                 if proposal is not None:
                     self._tally.discards["target_fault"] += 1
         self.scheduler.detach_cache()
+        self.model_runner.detach_target()
         self.stage = StepStage.ADMIT
         self.current_step = EngineStep(ForwardBatch([], []), [])
         self.stopwatch.abandon()
@@ -433,19 +445,7 @@ class Engine:
         self.stopwatch.lap = "verify"
         batch = self.current_step.batch
         try:
-            if batch.prefilling and self.model.description.pipeline_stages > 1:
-                # A request blocked on a KV transfer or an image advances only between steps.
-                is_anyone_blocked = len(self.scheduler.ready()) < len(self.scheduler.running)
-                self.current_step.result = batch.run_until_arrival(
-                    cast(InterruptibleTarget, self.model),
-                    self.cache.kv_cache,
-                    self._tap_layers,
-                    lambda: is_anyone_blocked or self.has_arrivals(),
-                )
-            else:
-                self.current_step.result = self.model.forward(
-                    self.cache.kv_cache, batch.segments(), tap_layers=self._tap_layers, logit_rows=batch.logit_rows()
-                )
+            self.model_runner.launch(self.current_step, self._is_anyone_waiting)
         except (MemoryError, RuntimeError) as error:
             if not is_out_of_memory(error) or isinstance(error, GroupBrokenError):
                 raise
@@ -453,13 +453,20 @@ class Engine:
             logger.error("a request ends: %s (%s)", OUT_OF_MEMORY_MESSAGE, str(error))
             self._shrink_batch(batch)
             return StepStage.VERIFY if batch.decoding or batch.prefilling else StepStage.RECORD
+        return StepStage.COLLECT if self.model_runner.is_asynchronous else StepStage.JUDGE
+
+    def _collect(self) -> StepStage:
+        """Wait for the GPU. The planner uses that time first."""
+        self.stopwatch.lap = "verify"
+        if self.planner is not None and self.current_step.max_drafted_depth:
+            self.planner.plan_ahead()
+        self.model_runner.wait(self.current_step)
         return StepStage.JUDGE
 
     def _judge(self) -> StepStage:
         """Accept drafts, sample the token after them, and read the logprobs."""
         self.stopwatch.lap = "sample"
-        self.current_step.decide(self.drafter.rejection_sample_method if self.drafter else "block")
-        score(self.current_step, self._logprobs)
+        self.model_runner.decide(self.current_step)
         return StepStage.COMMIT
 
     def _commit(self) -> StepStage:
@@ -484,6 +491,8 @@ class Engine:
             remaining_s = self.stopwatch.split("link", "drafter", step.drafter_s)
             if not self.rounds.in_flight:  # a worker that wakes on this thread's core drafts before the send returns
                 self.stopwatch.split("send", "drafter", remaining_s)
+        elif step.max_drafted_depth:
+            self.stopwatch.split("verify", "drafter", step.drafter_s)
         laps = self.stopwatch.end()
         self._transfers.pass_s = laps.get("verify", 0.0)
         if batch.prefilling:
@@ -500,7 +509,7 @@ class Engine:
         if self.planner is not None and step.outcomes and batch.decoding:
             load = len(batch.decoding) + sum([len(round_.batch.decoding) for round_ in self.rounds.in_flight])
             self._tally.decode_time = record_decode_time(step, laps, self.planner.profile(), load)
-            if self.rounds.backoff.is_timed:
+            if self.rounds.backoff.is_timed and step.is_timed:
                 refused = self.link is not None and "draft_failed" in self.link.counts.discards
                 self.planner.record_timing(step.make_timing(laps, refused=refused))
         if self.rounds.choice is not None and batch.decoding and not batch.prefilling:
@@ -533,6 +542,7 @@ class Engine:
     def _on_start(self, sequence: Sequence) -> None:
         """Set up drafting, the disk tier and images for a request that starts or resumes in a slot."""
         self.rounds.join(sequence)
+        self.model_runner.add_request(sequence)
         if self.contexts is not None:
             self.contexts.begin(sequence, sequence.request.cache_salt)
         if self._answers is not None:
@@ -552,19 +562,20 @@ class Engine:
         if sequence.images:
             self.embeddings.remove_request(sequence)
         self.rounds.leave(sequence, self._tally)
+        self.model_runner.remove_request(sequence)
         if self.contexts is not None:
             if isinstance(self.cache, StateCache):
                 sequence.last_taps = self.contexts.last_taps(sequence, sequence.computed)
             self.contexts.end(sequence)
 
     def _commit_chunks(self, step: EngineStep) -> None:
-        assert step.result is not None
         row = step.batch.decode_rows()
         # A prompt costs the worker time, often on the target's cores, so it is sent ahead only if drafts are likely.
         # Its last chunk goes with the first STEP message, if speculation is not paused by then.
         sends_ahead = self.rounds.expects_drafts(self.scheduler.sequences())
         for sequence, chunk in step.batch.prefilling:
             if self.contexts is not None:
+                assert step.result is not None
                 taps = step.result.taps[row : row + chunk]
                 self.contexts.extend(sequence, taps, send=sends_ahead and chunk < sequence.prefill_left)
             sequence.computed += chunk
@@ -654,6 +665,10 @@ class Engine:
         self._output.outbox.append((sink, replace(end, stats=sequence.stats())))
 
     # Helpers for the whole step.
+
+    def _is_anyone_waiting(self) -> bool:
+        """Return whether a request waits for the step to end. One that is blocked advances only between steps."""
+        return len(self.scheduler.ready()) < len(self.scheduler.running) or self.has_arrivals()
 
     def _shrink_batch(self, batch: ForwardBatch) -> None:
         """Fail the largest request after running out of memory, and preempt requests that cannot repeat the pass."""

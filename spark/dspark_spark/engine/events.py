@@ -26,6 +26,7 @@ class StepStage(IntEnum):
     WAIT = auto()
     READ = auto()
     VERIFY = auto()
+    COLLECT = auto()
     JUDGE = auto()
     COMMIT = auto()
     RECORD = auto()

@@ -8,6 +8,8 @@ a request samples with the same random numbers with or without drafts.
 asks for a reproducible text, and in the ratio mode the text depends on which drafts came in time.
 """
 
+from dspark.sampling.processors import SamplingPolicy
+from dspark.startup.speculative import ResolvedDrafter
 from dspark_proto import Lane
 
 AUTO = "auto"
@@ -33,3 +35,14 @@ def choose_lane(wanted: str, temperature: float, *, seeded: bool = False) -> Lan
     if lane is Lane.GREEDY and temperature != 0:
         raise ValueError(f"lane='greedy' needs temperature 0, not {temperature:g}: use 'match', 'ratio' or 'auto'")
     return lane
+
+
+def choose_draft_temperature(lane: Lane, policy: SamplingPolicy, drafter: ResolvedDrafter) -> float:
+    """Return the drafter's temperature. In the match mode, drafts guess the target's sample, so it is capped."""
+    if lane is Lane.GREEDY:
+        return 0.0
+    if drafter.draft_temperature is not None:
+        return drafter.draft_temperature
+    if lane is Lane.MATCH:
+        return min(policy.temperature, MATCH_DRAFT_TEMPERATURE)
+    return TRUNCATED_TEMPERATURE_SHARE * policy.temperature if policy.truncates else policy.temperature

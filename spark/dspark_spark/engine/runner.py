@@ -4,7 +4,8 @@ The runner reads the clock, waits for the draft workers, and writes the metrics.
 of an answer, to its request's *sink*, which is a callback.
 
 While the engine is busy, a step's deltas, and at times the metrics, are published after the next step has asked for its
-drafts. So this work, and the endpoint's work on the deltas, is done while the worker drafts.
+drafts. So this work, and the endpoint's work on the deltas, is done while the worker drafts. If a GPU computes the
+step, they are published after its launch instead.
 """
 
 import math
@@ -207,7 +208,7 @@ class EngineRunner:
             self._busy_wait_s = DISK_WAIT_S if output.awaits_disk else 0.0
         while output.stage is not StepStage.ADMIT:
             output = self._run_pass() if output.stage is StepStage.VERIFY else self._run_stage(())
-            if output.stage is StepStage.READ:
+            if output.stage is StepStage.READ and not core.model_runner.is_asynchronous:
                 self._publish(in_round=True)
                 for round_ in output.awaited:
                     assert self.link is not None
@@ -331,11 +332,14 @@ class EngineRunner:
             self.core.files.close()
 
     def _run_pass(self) -> StageOutput:
-        """Run the stage VERIFY. Its expected time also covers the stages after it, which grow with the same batch."""
+        """Run VERIFY and COLLECT. The expected time also covers the stages after them, which grow with the batch."""
         work = estimate_work(self.core.current_step.batch)
         self._watchdog.expected_s = self._expected_times.predict_pass_s(work)
         started_ns = time.perf_counter_ns()
         output = self._run_stage(())
+        if output.stage is StepStage.COLLECT:
+            self._publish(in_round=True)
+            output = self._run_stage(())
         duration_s = (time.perf_counter_ns() - started_ns) / 1e9
         if self.core.current_step.batch.prefilling:  # a pipeline may have ended the pass early
             work = estimate_work(self.core.current_step.batch)

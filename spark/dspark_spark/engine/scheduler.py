@@ -143,7 +143,7 @@ class Scheduler:
         """
         if self.waiting and self._may_start:
             self._start_waiting()
-        while self._cache.slots.count_cells(self.sequences()) > self._cache.pool.capacity_tokens:
+        while not self._cache.slots.fit_within(self.sequences(), self._cache.pool.capacity_tokens):
             self._preempt_last()
         for sequence in self._cache.advance(has_transfer_time):  # the hits of these requests could not be copied
             sequence.lost_hit = True
@@ -244,11 +244,10 @@ class Scheduler:
         request_count = 1 + len(reserved) + len(staying)
         if request_count > len(cache.free) + len(self.running):
             return False
-        taken_tokens = cache.slots.count_cells(staying) + sum(reserved) + HEADROOM_TOKENS * request_count
-        free_tokens = cache.pool.capacity_tokens - taken_tokens
-        if request_count == 1 or len(sequence.tokens) <= free_tokens:
+        usable_tokens = cache.pool.capacity_tokens - sum(reserved) - HEADROOM_TOKENS * request_count
+        if request_count == 1 or cache.slots.fit_within(staying, usable_tokens - len(sequence.tokens)):
             return True
-        return cache.count_new_cells(sequence, staying) <= free_tokens
+        return cache.slots.fit_within(staying, usable_tokens - cache.count_new_cells(sequence, staying))
 
     def _preempt_last(self) -> None:
         sequence, _ = max(self.running.values(), key=_scheduling_order)

@@ -7,7 +7,7 @@ from dspark.sampling.logprobs import LogprobReader, TokenLogprob
 from dspark.sampling.processors import LogitsError
 from dspark_spark.engine.batch import count_decode_rows
 from dspark_spark.engine.device_rows import DeviceRows
-from dspark_spark.engine.step import EngineStep, PendingCommit
+from dspark_spark.engine.step import EngineStep
 
 
 def score(step: EngineStep, reader: LogprobReader) -> None:
@@ -38,8 +38,7 @@ def score(step: EngineStep, reader: LogprobReader) -> None:
         try:
             sequence.prompt_logprobs[start:] = _read_logprobs(reader, logits, row, next_tokens, top_count)
         except LogitsError as error:
-            step.outcomes = [outcome for outcome in step.outcomes if outcome.sequence is not sequence]
-            step.outcomes.append(PendingCommit(sequence, None, None, error=error))
+            step.fail_request(sequence, error)
         row += len(rows)
 
 

@@ -79,6 +79,8 @@ class Sequence:
     """The number of the current sampling step, from 1. It keys the random numbers, so no two steps share a key."""
     lease: DraftLease | None = None
     """The request's claim on a slot of a draft worker."""
+    drafts_in_round: bool = False
+    """Whether it takes drafts from a drafter on the target's GPU, which needs no lease."""
     lookup: LookupProposer | None = None
     prediction: PredictionCursor | None = None
     last_accepted: int | None = None
@@ -159,6 +161,11 @@ class Sequence:
         return self.policy.temperature == 0
 
     @property
+    def has_drafter(self) -> bool:
+        """Whether the request takes drafts from a worker, or from a drafter on the target's GPU."""
+        return self.lease is not None or self.drafts_in_round
+
+    @property
     def drafts_under_grammar(self) -> bool:
         return self.request.speculate and self.request.params.grammar is not None
 
@@ -195,7 +202,7 @@ class Sequence:
 
     def stats(self) -> SpeculationStats:
         counters = self.counters
-        lane = "none" if self.lease is None and self.lookup is None else self.lane.name.lower()
+        lane = self.lane.name.lower() if self.has_drafter or self.lookup is not None else "none"
         return SpeculationStats(
             lane,
             len(counters.verified),

@@ -1,4 +1,4 @@
-"""The data that the stages of an engine step share, and the decision of which tokens each request commits.
+"""The data that the stages of an engine step share.
 
 Nothing here changes the text of a request. The engine's COMMIT stage applies the outcomes, and `engine` describes the
 other stages.
@@ -9,30 +9,20 @@ each phase of the step, by name. The stages' names are in capitals.
 
 from collections import Counter, abc
 from collections.abc import Mapping
-from typing import cast
 
-import numpy as np
 from msgspec import Struct
 
-from dspark.models.segments import DeviceLogits, ForwardResult, Logits, Taps
-from dspark.sampling.grammar import GrammarError
+from dspark.models.segments import ForwardResult, Taps
 from dspark.sampling.logprobs import TokenLogprob
-from dspark.sampling.processors import LogitsError
-from dspark.sampling.tickets import ResidualIdentityError
-from dspark.sampling.verify import RoundVerdict, verify_greedy
-from dspark.startup.speculative import RejectionMethod
 from dspark_spark.drafting.choice.drafter_choice import DrafterChoice
 from dspark_spark.drafting.choice.throughput import StepSample
 from dspark_spark.drafting.leases import DraftRound, WorkerTotals
 from dspark_spark.drafting.proposals import Proposal
-from dspark_spark.engine.acceptance import sample, verify_proposal
-from dspark_spark.engine.batch import ForwardBatch, count_decode_rows
-from dspark_spark.engine.device_rows import DeviceRows
+from dspark_spark.engine.batch import ForwardBatch
 from dspark_spark.engine.grammar_drafts import mark_step_saving_drafts
 from dspark_spark.engine.pacing.depth import StepTiming
 from dspark_spark.engine.pacing.request_groups import GroupRound
 from dspark_spark.engine.sequence import Sequence
-from dspark_spark.engine.split_logits import RequestRows, SplitLogits
 from dspark_spark.engine.substitutions import apply_forced_tokens, apply_substitution
 
 DRAFTING_LAPS = ("send", "drafter", "link", "validate")
@@ -60,6 +50,22 @@ class PendingCommit(Struct):
     worker: WorkerTotals | None = None
     """The worker that was asked for this round, even if it sent no proposal."""
 
+    def settle(self, accepted: int, token: int) -> None:
+        """Take the sampler's verdict, after the server's forced tokens and substitutions. Raises GrammarError."""
+        sequence = self.sequence
+        drafts = self.proposal.tokens if self.proposal else ()
+        if sequence.token_forcer is not None:
+            accepted, token, self.replaced_token = apply_forced_tokens(sequence.token_forcer, drafts, accepted, token)
+        self.saved_steps = accepted
+        if sequence.edits is not None:
+            substituted = apply_substitution(sequence, drafts, accepted, token)
+            if substituted != (accepted, token):
+                accepted, token = substituted
+                self.replaced_token = None
+            self.saved_steps = _count_saved_steps(sequence, drafts[:accepted])
+        self.accepted = accepted
+        self.token = token
+
 
 class EngineStep(Struct):
     """The state of one engine step, which has one forward pass of the target."""
@@ -70,14 +76,19 @@ class EngineStep(Struct):
     asked: bool = False
     """Whether any of these rounds asked a worker for drafts."""
     drafter_s: float = 0.0
-    """The drafting time that the workers have reported."""
+    """The drafting time that the workers have reported, or that a drafter in the round has taken."""
     max_drafted_depth: int = 0
     result: ForwardResult | None = None
-    """The output of the forward pass, which VERIFY sets."""
+    """The output of the forward pass, if that comes to the host. VERIFY sets it."""
     outcomes: list[PendingCommit] = []
     """The outcome of each request that samples, which JUDGE sets."""
-    verdicts: dict[int, RoundVerdict | None] = {}
-    """The verdicts that were reached on a GPU or on the ranks, by slot."""
+    is_timed: bool = True
+    """Whether the step's times say anything about later steps, which those of capturing a CUDA graph do not."""
+
+    def fail_request(self, sequence: Sequence, error: Exception) -> None:
+        """Replace a prefilling request's outcome, if it has one, by this error."""
+        self.outcomes = [outcome for outcome in self.outcomes if outcome.sequence is not sequence]
+        self.outcomes.append(PendingCommit(sequence, None, None, error=error))
 
     def awaited(self) -> list[DraftRound]:
         """Return the rounds that still wait for a worker."""
@@ -103,7 +114,7 @@ class EngineStep(Struct):
                 timing.lookup_accepted += outcome.saved_steps
         # A request that exceeds the worker's context is refused at once, which says nothing about drafting time.
         has_overlong = refused and any(sequence.lease and sequence.lease.is_too_long for sequence, _ in decoding)
-        if self.asked and not has_overlong:
+        if (self.asked or self.max_drafted_depth) and not has_overlong:
             timing.draft_s = sum([laps.get(name, 0.0) for name in DRAFTING_LAPS])
         return timing
 
@@ -150,78 +161,6 @@ class EngineStep(Struct):
             is_neutral=is_neutral,
             context_tokens=sum(len(sequence.tokens) for sequence, _ in self.batch.decoding) // len(self.batch.decoding),
         )
-
-    def decide(self, method: RejectionMethod) -> None:
-        """Fill `outcomes` with the tokens to commit, for each request that samples. This commits nothing yet."""
-        assert self.result is not None
-        if self.result.argmax_ids is None:  # the pass has not returned the argmaxes, so its logits may be elsewhere
-            self._verify_in_place(self.result, method)
-        taps = self.result.taps
-        workers = {slot: request.lease.worker for round_ in self.due for slot, request in round_.asked.items()}
-        row = 0
-        for sequence, proposal in self.batch.decoding:
-            rows = slice(row, row + count_decode_rows(proposal))
-            outcome = PendingCommit(sequence, proposal, taps[rows], worker=workers.get(sequence.slot))
-            self._decide_request(outcome, rows, method)
-            row = rows.stop
-        if self.batch.prefilling:
-            for sequence in self.batch.completing():
-                self._decide_request(PendingCommit(sequence, proposal=None, taps=None), slice(row, row + 1), method)
-                row += 1
-
-    def _verify_in_place(self, result: ForwardResult, method: RejectionMethod) -> None:
-        """Verify drafts where the logits are, on a GPU or across ranks, for the requests that allow it."""
-        if isinstance(result.logits, DeviceLogits):
-            on_device = DeviceRows(result.logits, range(len(result.logits.argmax_ids)))
-            result = ForwardResult(cast(Logits, on_device), result.taps)
-            self.result = result
-        if isinstance(result.logits, SplitLogits):
-            self.verdicts = result.logits.verify(self._list_rounds(), method)
-
-    def _list_rounds(self) -> list[RequestRows]:
-        rounds = []
-        row = 0
-        completing = [(sequence, None) for sequence in self.batch.completing()]
-        for sequence, proposal in [*self.batch.decoding, *completing]:
-            rounds.append((sequence, proposal, row))
-            row += count_decode_rows(proposal)
-        return rounds
-
-    def _decide_request(self, outcome: PendingCommit, rows: slice, method: RejectionMethod) -> None:
-        """Fill in one request's outcome from its `rows` of the logits, and append it to `outcomes`."""
-        assert self.result is not None
-        sequence = outcome.sequence
-        proposal = outcome.proposal
-        logits = self.result.logits
-        argmax_ids = self.result.argmax_ids
-        drafts = proposal.tokens if proposal else ()
-        # The pass may have found each argmax already. It gives -1 where the maximum is not finite.
-        if argmax_ids is not None and sequence.edits is None and sequence.greedy and -1 not in argmax_ids[rows]:
-            verdict: RoundVerdict | None = verify_greedy(argmax_ids[rows], drafts)
-        else:
-            verdict = self.verdicts.get(sequence.slot)
-        try:
-            if verdict is not None:
-                outcome.accepted = verdict.accepted
-                outcome.token = verdict.token
-            elif proposal is None:
-                outcome.token = sample(sequence, np.asarray(logits[rows]))
-            else:
-                outcome.accepted, outcome.token = verify_proposal(sequence, np.asarray(logits[rows]), proposal, method)
-            if sequence.token_forcer is not None:
-                outcome.accepted, outcome.token, outcome.replaced_token = apply_forced_tokens(
-                    sequence.token_forcer, drafts, outcome.accepted, outcome.token
-                )
-            outcome.saved_steps = outcome.accepted
-            if sequence.edits is not None:
-                substituted = apply_substitution(sequence, drafts, outcome.accepted, outcome.token)
-                if substituted != (outcome.accepted, outcome.token):
-                    outcome.accepted, outcome.token = substituted
-                    outcome.replaced_token = None
-                outcome.saved_steps = _count_saved_steps(sequence, drafts[: outcome.accepted])
-        except (LogitsError, GrammarError, ResidualIdentityError) as error:
-            outcome.error = error
-        self.outcomes.append(outcome)
 
 
 def _count_saved_steps(sequence: Sequence, accepted_drafts: abc.Sequence[int]) -> int:

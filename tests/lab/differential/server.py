@@ -32,8 +32,8 @@ from dspark.startup.settings import (
 from dspark.startup.settings.verifier import VerifierOptions
 from dspark.targets.source import open_target
 from dspark_spark.engine.api import GenerateRequest
+from dspark_spark.engine.host_runner import HostRunner
 from dspark_spark.engine.image_embeddings import EMBEDDING_BUDGET_BYTES
-from dspark_spark.engine.step import EngineStep
 from dspark_spark.ranks import group_target
 from dspark_workers.in_process import IndependentWorker
 from tests.dspark.parallel.threads import leading, own_library
@@ -181,17 +181,17 @@ def serve(configuration):
     """Yield a `Server`, and shut it down afterwards."""
     clock = VirtualTime()
     disk = SteppedDisk()
-    decide = EngineStep.decide
+    decide = HostRunner.decide
 
-    def record_and_decide(step, method):
+    def record_and_decide(runner, step):
         server.record_pass(step)
-        decide(step, method)
+        decide(runner, step)
 
     with (
         patch("dspark_workers.server.time", clock),
         patch.multiple("dspark_spark.engine.runner", time=clock, IDLE_WAIT_S=0, DISK_WAIT_S=0),
         patch("dspark_spark.engine.cache.prefix_files.ThreadPoolExecutor", return_value=disk),
-        patch.object(EngineStep, "decide", record_and_decide),
+        patch.object(HostRunner, "decide", record_and_decide),
         steady_depth(PausingPlanner),
         ExitStack() as stack,
     ):

@@ -20,7 +20,7 @@ import pytest
 from dspark.models.engines.packed import rows, states
 from dspark.models.engines.packed.rings import PackedRings
 from dspark_spark.engine import engine
-from dspark_spark.engine.step import EngineStep
+from dspark_spark.engine.host_runner import HostRunner
 from tests.lab.differential.models import MODELS
 from tests.lab.differential.reference import check_answers
 from tests.lab.differential.server import serve
@@ -148,15 +148,15 @@ def ignore_cache_salts(monkeypatch):
 
 
 def accept_every_draft(monkeypatch):
-    decide = EngineStep.decide
+    decide = HostRunner.decide
 
-    def decide_and_accept(step, method):
-        decide(step, method)
+    def decide_and_accept(runner, step):
+        decide(runner, step)
         for outcome in step.outcomes:
             if outcome.proposal and not outcome.sequence.request.params.grammar:  # a grammar would notice by itself
                 outcome.accepted = len(outcome.proposal.tokens)
 
-    monkeypatch.setattr(EngineStep, "decide", decide_and_accept)
+    monkeypatch.setattr(HostRunner, "decide", decide_and_accept)
 
 
 @pytest.mark.parametrize(

@@ -12,7 +12,7 @@ import pytest
 from dspark.drafters.draft_window import with_draft_window
 from dspark.models.engines.packed.cache import PackedCache
 from dspark.models.engines.packed.weights import address_of
-from dspark_spark.engine.step import EngineStep
+from dspark_spark.engine.host_runner import HostRunner
 from dspark_workers import server
 from tests.support.rig import build_rig, plain_settings
 from tests.support.settings import worker_settings
@@ -59,15 +59,15 @@ def collect_drafts(rig, prompts):
     They come with their confidences, which show damage to a context that is too slight to change a token.
     """
     drafts = {}
-    decide = EngineStep.decide
+    decide = HostRunner.decide
 
-    def record_and_decide(step, method):
+    def record_and_decide(runner, step):
         for sequence, proposal in step.batch.decoding:
             if proposal:
                 drafts[tuple(sequence.tokens)] = (proposal.tokens, proposal.confidences)
-        decide(step, method)
+        decide(runner, step)
 
-    with patch.object(EngineStep, "decide", record_and_decide):
+    with patch.object(HostRunner, "decide", record_and_decide):
         rig.finish(*[rig.ask(prompt, max_tokens=48) for prompt in prompts])
     return drafts
 

@@ -24,7 +24,7 @@ PROMPT = [3, 14, 15, 92, 65, 35]
 
 def adaptive(parts: Parts, measure: Callable[[int], float], monkeypatch: pytest.MonkeyPatch, **others) -> Rig:
     """An engine whose clock is `measure`; what its steps really take is left out."""
-    monkeypatch.setattr("dspark_spark.engine.engine.make_forward_timer", lambda *_: measure)
+    monkeypatch.setattr("dspark_spark.engine.host_runner.make_forward_timer", lambda *_: measure)
     monkeypatch.setattr(DepthPlanner, "record_timing", lambda *_: None)
     settings = replace(build_rig(parts).engine.settings, adaptive_depth=True, **others)
     return build_rig(parts, settings=settings)

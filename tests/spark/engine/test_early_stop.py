@@ -185,7 +185,7 @@ def test_the_first_of_a_seed_takes_part() -> None:
 
 def adaptive(parts: Parts, measure: Callable[[int], float], monkeypatch: pytest.MonkeyPatch) -> Rig:
     """An engine whose clock is `measure`, and that plans the full depth: only the early stop cuts."""
-    monkeypatch.setattr("dspark_spark.engine.engine.make_forward_timer", lambda *_: measure)
+    monkeypatch.setattr("dspark_spark.engine.host_runner.make_forward_timer", lambda *_: measure)
     monkeypatch.setattr(DepthPlanner, "record_timing", lambda *_: None)
     monkeypatch.setattr(DepthPlanner, "plan", lambda self, limits, rows: dict.fromkeys(limits, DEPTH))
     settings = replace(build_rig(parts).engine.settings, adaptive_depth=True)

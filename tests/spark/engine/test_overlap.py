@@ -347,7 +347,9 @@ def test_stop_with_a_round_under_way(rig: Rig) -> None:
 
 
 def test_adaptive_depths_and_early_stops_in_two_groups(parts: Parts, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("dspark_spark.engine.engine.make_forward_timer", lambda *_: lambda rows: 0.010 + 0.002 * rows)
+    monkeypatch.setattr(
+        "dspark_spark.engine.host_runner.make_forward_timer", lambda *_: lambda rows: 0.010 + 0.002 * rows
+    )
     rig = grouped(parts, 2, settings={"adaptive_depth": True})
     readers = ask_all(rig, temperature=0.0)
     rig.finish(*readers)
@@ -362,7 +364,9 @@ def test_a_stop_uses_what_was_known_when_the_drafts_were_asked_for(
     parts: Parts, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Step times that were measured since then would tell how many drafts of the other group survived."""
-    monkeypatch.setattr("dspark_spark.engine.engine.make_forward_timer", lambda *_: lambda rows: 0.010 + 0.002 * rows)
+    monkeypatch.setattr(
+        "dspark_spark.engine.host_runner.make_forward_timer", lambda *_: lambda rows: 0.010 + 0.002 * rows
+    )
     rig = grouped(parts, 2, settings={"adaptive_depth": True})
     monkeypatch.setattr("dspark_spark.engine.pacing.pass_times.STEPS_PER_REBUILD", 1)
     planner = rig.engine.core.planner
@@ -454,7 +458,7 @@ def test_a_worker_that_drafts_before_the_send_returns_is_timed_as_the_drafter(pa
 
 @pytest.mark.parametrize(("wait_ms", "tried"), [(8, False), (30, True)])
 def test_two_groups_are_tried_only_where_the_wait_is_longer_than_a_second_pass(parts, monkeypatch, wait_ms, tried):
-    monkeypatch.setattr("dspark_spark.engine.engine.make_forward_timer", lambda *_: lambda rows: 0.010)
+    monkeypatch.setattr("dspark_spark.engine.host_runner.make_forward_timer", lambda *_: lambda rows: 0.010)
     monkeypatch.setattr(DepthPlanner, "record_timing", lambda *_: None)
     rig = grouped(parts, None, settings={"adaptive_depth": True})
     rig.laps_take(verify=10, link=wait_ms)

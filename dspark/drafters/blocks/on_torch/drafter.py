@@ -21,7 +21,7 @@ and differ in the `linear` factory and the attention that the caller passes. lm_
 the drafter's reduced vocabulary, which the checkpoint's `d2t` maps to the target's ids.
 """
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from pathlib import Path
 
@@ -97,6 +97,12 @@ class DrafterNetwork(TorchBlockNetwork[ContextMemory]):
         """Return one layer's keys and values [..., kv_heads, head_dim] for `context` [..., d] at these positions."""
         return self._layers[layer].kv(context, self._rope.at(positions))
 
+    def context_entries(self, taps: Tensor, positions: Tensor) -> Iterator[tuple[Tensor, Tensor]]:
+        """Yield each layer's keys and values for the taps [tokens, taps * d] of these positions."""
+        context = self.context_rows(taps)
+        angles = self._rope.at(positions)
+        return (layer.kv(context, angles) for layer in self._layers)
+
     def backbone(self, ids: Tensor, positions: Tensor, attention: BlockAttention) -> Tensor:
         """Run all layers on a block's token ids and positions [...], and return the normed hidden states [..., d]."""
         c = self.config
@@ -115,10 +121,8 @@ class DrafterNetwork(TorchBlockNetwork[ContextMemory]):
         memory.clear(slot)
 
     def write_context(self, memory: ContextMemory, taps: Tensor, slots: Tensor, positions: Tensor) -> None:
-        context = self.context_rows(taps)
-        angles = self._rope.at(positions)
-        for index, cache_indices in enumerate(memory.places(slots, positions)):
-            k, v = self._layers[index].kv(context, angles)
+        entries = zip(self.context_entries(taps, positions), memory.places(slots, positions), strict=True)
+        for index, ((k, v), cache_indices) in enumerate(entries):
             memory.keys[index][slots, :, cache_indices] = k
             memory.values[index][slots, :, cache_indices] = v
 

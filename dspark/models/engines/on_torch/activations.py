@@ -35,6 +35,10 @@ def gelu(x: Tensor) -> Tensor:
     return _sigmoid_of_minus((x * x).mul_(-GELU_CUBIC).sub_(GELU_SLOPE).mul_(x)).mul_(x)
 
 
+def activate(gate: Tensor, is_gelu: bool) -> Tensor:
+    return gelu(gate) if is_gelu else silu(gate)
+
+
 def _must_be_batch_invariant(x: Tensor) -> bool:
     return x.device.type == "cpu" and x.dtype is torch.float32
 

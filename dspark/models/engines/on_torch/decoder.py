@@ -28,8 +28,8 @@ from dspark.models.engines.on_torch.attention import Attention, lay_out
 from dspark.models.engines.on_torch.decoder_layer import DecoderLayer, LayerInputs
 from dspark.models.engines.on_torch.hyper_layer import HyperConnectionMixer, HyperLayer, PassInputs
 from dspark.models.engines.on_torch.kv_cache import KVCache
-from dspark.models.engines.on_torch.layer_weights import LayerWeights, Norm
-from dspark.models.engines.on_torch.linear import Linear
+from dspark.models.engines.on_torch.layer_weights import LayerWeights
+from dspark.models.engines.on_torch.operators import PLAIN_TORCH, Operators
 from dspark.models.engines.on_torch.placing import joined_weights
 from dspark.models.engines.on_torch.ragged_attention import RaggedAttention
 from dspark.models.engines.on_torch.recurrence import Recurrence
@@ -75,6 +75,7 @@ class TargetModel:
         max_positions: int | None = None,
         share: RankShare | None = None,
         ngram_table: NgramTable | None = None,
+        operators: Operators = PLAIN_TORCH,
     ) -> None:
         if config.ngrams and ngram_table is None:
             raise ValueError("a model with n-grams needs its table")
@@ -87,9 +88,9 @@ class TargetModel:
         weights = joined_weights(config, named_weights, self.device, dtype)
         self.staging = DeviceStaging(self.device, grows=True)
         self._embedding_scale = torch.tensor(config.embedding_scale, dtype=dtype).item()  # rounded, as in training
-        self._embedding_norm = Norm(None, config.rms_eps) if config.embedding_norm else None
+        self._embedding_norm = operators.norm(None, config.rms_eps) if config.embedding_norm else None
         self.embed = weights["model.embed_tokens.weight"]
-        model_weights = LayerWeights(weights, "model.", config.rms_eps)
+        model_weights = LayerWeights(weights, "model.", config.rms_eps, operators)
         has_streams = config.hyper_connections is not None
         self._norm = (  # with hyper-connections, a last mixer replaces the final norm
             HyperConnectionMixer(config, "head_mixer", model_weights, injects=False)
@@ -98,6 +99,7 @@ class TargetModel:
         )
         self._layer_inputs = LayerInputs(config, model_weights) if config.layer_input_size else None
         length = min(config.max_context, max_positions or config.max_context)
+        self.max_positions = length
         self._rope = RopeTable(
             config.rotated_numbers, config.rope_theta, length, self.device, dtype, config.rope_scaling
         )
@@ -110,12 +112,12 @@ class TargetModel:
         self._layers: list[DecoderLayer] = []
         self._hyper_layers: list[HyperLayer] = []
         for index in range(config.layers):
-            layer_weights = LayerWeights(weights, f"model.layers.{index}.", config.rms_eps)
+            layer_weights = LayerWeights(weights, f"model.layers.{index}.", config.rms_eps, operators)
             if has_streams:
                 self._hyper_layers.append(HyperLayer(config, index, layer_weights, self._rope, ranks))
             else:
                 self._layers.append(DecoderLayer(config, index, layer_weights, ranks))
-        self._lm_head = Linear(self.embed if config.tied_embeddings else weights["lm_head.weight"])
+        self._lm_head = operators.lm_head(self.embed if config.tied_embeddings else weights["lm_head.weight"])
 
     def new_cache(self, slots: int, length: int) -> KVCache:
         return KVCache(self.config, slots, length, self.device, self.dtype)

@@ -11,13 +11,13 @@ import torch
 from torch import Tensor
 
 from dspark.models.config import DecoderConfig
-from dspark.models.engines.on_torch.activations import sigmoid
+from dspark.models.engines.on_torch.activations import activate, sigmoid
 from dspark.models.engines.on_torch.attention import Attention
 from dspark.models.engines.on_torch.delta_layer import DeltaLayer
-from dspark.models.engines.on_torch.feed_forward import Mlp, MoeLayer, activate, all_reduce
-from dspark.models.engines.on_torch.layer_weights import LayerWeights, Norm
+from dspark.models.engines.on_torch.feed_forward import Mlp, MoeLayer, all_reduce
+from dspark.models.engines.on_torch.layer_weights import LayerWeights
+from dspark.models.engines.on_torch.operators import HeadTransform, Norm
 from dspark.models.engines.on_torch.recurrence import Recurrence
-from dspark.models.engines.on_torch.rotation import rotate
 from dspark.models.engines.shares import NetworkRanks
 
 
@@ -26,42 +26,37 @@ class SelfAttention:
 
     def __init__(self, config: DecoderConfig, index: int, weights: LayerWeights) -> None:
         self._index = index
-        self._sizes = config.layer(index)
-        self._heads = config.heads
-        self._has_rope = index not in config.unrotated_layers
-        self._computes_kv = self._sizes.kv_source_layer == index
+        self._operators = weights.operators
+        sizes = config.layer(index)
+        self._head_dim = sizes.head_dim
         self._input_norm = weights.norm("input_layernorm")
         self._qkv = weights.linear("self_attn.qkv_proj")
         self._out = weights.linear("self_attn.o_proj")
-        self._q_norm = weights.norm("self_attn.q_norm") if config.qk_norm else None
-        self._k_norm = weights.norm("self_attn.k_norm")
+        query_norm = Norm(weights.take("self_attn.q_norm"), config.rms_eps) if config.qk_norm else None
+        key_norm = weights.norm("self_attn.k_norm")
         if config.weightless_qk_norm:
-            self._q_norm = self._k_norm = Norm(None, config.rms_eps)
-        self._v_norm = Norm(None, config.rms_eps) if config.value_norm else None
+            query_norm = key_norm = Norm(None, config.rms_eps)
+        self._transform = HeadTransform(
+            heads=config.heads,
+            kv_heads=sizes.kv_heads,
+            query_norm=query_norm,
+            key_norm=key_norm,
+            value_norm=Norm(None, config.rms_eps) if config.value_norm else None,
+            has_rope=index not in config.unrotated_layers,
+            query_scale=sizes.query_scale,
+            computes_kv=sizes.kv_source_layer == index,
+        )
         self._sinks = weights.take("self_attn.sinks").float() if config.sinks else None
         self._gate = weights.linear("self_attn.gate_proj") if config.attention_gate else None
 
-    def __call__(self, x: Tensor, angles: tuple[Tensor, Tensor], attention: Attention) -> Tensor:
-        sizes = self._sizes
-        heads = self._heads
+    def __call__(
+        self, x: Tensor, angles: tuple[Tensor, Tensor], attention: Attention, residual: Tensor | None = None
+    ) -> Tensor:
+        """Return the layer's output for the residual stream `x`, added to `residual` if there is one."""
         normed = self._input_norm(x)
-        qkv = torch.unflatten(self._qkv(normed), 1, (-1, sizes.head_dim))
-        qk = qkv[:, : heads + sizes.kv_heads]
-        if self._q_norm is not None:
-            q = self._q_norm(qk[:, :heads])
-            qk = torch.cat([q, self._k_norm(qk[:, heads:])], dim=1) if self._computes_kv else q
-        if self._has_rope:
-            qk = rotate(qk, *angles)
-        if sizes.query_scale != 1:
-            qk[:, :heads] *= sizes.query_scale
-        new_kv = None
-        if self._computes_kv:
-            v = qkv[:, -sizes.kv_heads :]  # without a value projection, this is the output of the key projection
-            if self._v_norm is not None:
-                v = self._v_norm(v)
-            new_kv = qk[:, heads:], v
-        attended = attention(self._index, qk[:, :heads], new_kv, self._sinks)
-        return self._out(attended if self._gate is None else attended * sigmoid(self._gate(normed)))
+        qkv = torch.unflatten(self._qkv(normed), 1, (-1, self._head_dim))
+        attended = self._operators.self_attention(attention, self._index, qkv, self._transform, angles, self._sinks)
+        return self._out(attended if self._gate is None else attended * sigmoid(self._gate(normed)), residual)
 
 
 class _PerLayerInput:
@@ -92,6 +87,8 @@ class DecoderLayer:
         self._mlp_output_norm = weights.norm("mlp_output_norm", config.output_norm_eps)
         self._per_layer_input = _PerLayerInput(config, weights) if config.layer_input_size else None
         self._output_scale = weights.take("layer_scalar") if config.layer_scalars else None
+        # Where nothing comes between a sublayer's last product and the residual stream, one kernel can do both.
+        self._fuses_residual = ranks is None and config.residual_scale == 1 and not config.output_norms
 
     def __call__(
         self,
@@ -102,16 +99,26 @@ class DecoderLayer:
         recurrence: Recurrence | None = None,
     ) -> Tensor:
         """Return the residual stream [tokens, d] after this layer. `layer_input` is its part of `LayerInputs`."""
-        if isinstance(self._attention, DeltaLayer):
-            assert recurrence is not None, "the host plans a pass over recurrent layers: call `TargetModel.forward`"
-            attended = self._attention(x, recurrence)
+        x = self._add_attention(x, angles, attention, recurrence)
+        if self._fuses_residual and isinstance(self._feed_forward, Mlp):
+            x = self._feed_forward.apply_to_normed(self._feed_forward.norm(x), residual=x)
         else:
-            attended = self._attention(x, angles, attention)
-        x = self._add_residual(x, all_reduce(attended, self._ranks), self._attention_output_norm)
-        x = self._add_residual(x, self._feed_forward(x), self._mlp_output_norm)
+            x = self._add_residual(x, self._feed_forward(x), self._mlp_output_norm)
         if self._per_layer_input is not None and layer_input is not None:
             x = x + self._per_layer_input(x, layer_input)
         return x if self._output_scale is None else x * self._output_scale
+
+    def _add_attention(
+        self, x: Tensor, angles: tuple[Tensor, Tensor], attention: Attention, recurrence: Recurrence | None
+    ) -> Tensor:
+        if isinstance(self._attention, DeltaLayer):
+            assert recurrence is not None, "the host plans a pass over recurrent layers: call `TargetModel.forward`"
+            attended = self._attention(x, recurrence)
+        elif self._fuses_residual:
+            return self._attention(x, angles, attention, residual=x)
+        else:
+            attended = self._attention(x, angles, attention)
+        return self._add_residual(x, all_reduce(attended, self._ranks), self._attention_output_norm)
 
     def _add_residual(self, x: Tensor, output: Tensor, norm: Callable[[Tensor], Tensor]) -> Tensor:
         # Avoid `add(alpha=)`, whose last bit on a CPU depends on an element's place in the batch.

@@ -7,13 +7,14 @@ give. `segments.DeviceLogits` describes the methods.
 """
 
 from collections.abc import Sequence
+from typing import cast
 
 import numpy as np
 import torch
 from torch import Tensor
 
 from dspark.models.engines.on_torch.staging import DeviceStaging
-from dspark.models.segments import DeviceLogits, Logits, TopLogits
+from dspark.models.segments import DeviceLogits, ForwardResult, Logits, TopLogits
 
 
 class TorchLogits(DeviceLogits):
@@ -74,3 +75,27 @@ class TorchLogits(DeviceLogits):
         device_counts = (row_logits > token_logits).sum(-1)
         values, larger_counts = self._top_k_staging.download(token_logits[:, 0].float(), device_counts)
         return list(zip(values.tolist(), larger_counts.tolist(), strict=True))
+
+
+class PassDownload:
+    """Fetches the results of a pass through `staging`, in one download. With `keeps_logits`, the logits stay behind."""
+
+    def __init__(self, staging: DeviceStaging, *, keeps_logits: bool) -> None:
+        self._staging = staging
+        self._keeps_logits = keeps_logits
+        self._top_k_staging, self._row_staging = (DeviceStaging(staging.device, grows=True) for _ in range(2))
+
+    def __call__(
+        self, logits: Tensor, taps: Tensor | None, token_count: int, finite: Tensor | None = None
+    ) -> tuple[ForwardResult, bool]:
+        """Return the result of a pass over `token_count` tokens, and the value of its flag `finite`, if it has one."""
+        # If the logits stay on the device, only each row's maximum and argmax are downloaded.
+        values, *argmaxes = logits.max(-1) if self._keeps_logits else (logits,)
+        taps = logits.new_empty(token_count, 0, dtype=torch.bfloat16) if taps is None else taps
+        finite_flags = () if finite is None else (finite,)
+        host_values, host_taps, *extras = self._staging.download(values.float(), taps, *argmaxes, *finite_flags)
+        is_finite = finite is None or bool(extras[-1])
+        if not self._keeps_logits:
+            return ForwardResult(host_values, host_taps), is_finite
+        device_logits = TorchLogits(logits, host_values, extras[0].tolist(), self._top_k_staging, self._row_staging)
+        return ForwardResult(cast(Logits, device_logits), host_taps), is_finite

@@ -21,10 +21,6 @@ from dspark.models.engines.shares import NetworkRanks
 _GELU_GATING = Gating(slope=activations.GELU_SLOPE, cubic=activations.GELU_CUBIC)
 
 
-def activate(gate: Tensor, gelu: bool) -> Tensor:
-    return activations.gelu(gate) if gelu else activations.silu(gate)
-
-
 def all_reduce(part: Tensor, ranks: NetworkRanks | None) -> Tensor:
     """Sum the partial outputs of a row-parallel linear layer over all ranks."""
     return part if ranks is None else ranks.all_reduce(part)
@@ -41,10 +37,9 @@ class Mlp:
     def __call__(self, x: Tensor) -> Tensor:
         return all_reduce(self.apply_to_normed(self.norm(x)), self._ranks)
 
-    def apply_to_normed(self, normed: Tensor) -> Tensor:
-        """Apply the MLP to an input that is already normed. The result is not all-reduced."""
-        gate, up = self._gate_up(normed).chunk(2, dim=-1)
-        return self._down(activate(gate, self._gelu) * up)
+    def apply_to_normed(self, normed: Tensor, residual: Tensor | None = None) -> Tensor:
+        """Apply the MLP to an input that is already normed, and add any `residual`. The result is not all-reduced."""
+        return self._down(self._gate_up.gated(normed, self._gelu), residual)
 
 
 class MoeLayer:

@@ -1,7 +1,7 @@
-"""Captures and replays CUDA graphs, so that a drafter's step takes one kernel launch instead of hundreds."""
+"""Captures and replays CUDA graphs, so that a step takes one kernel launch instead of hundreds."""
 
 from collections.abc import Callable, Hashable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import Literal
 
 import torch
@@ -35,6 +35,18 @@ class StepGraphs:
             self._graphs[key].replay()
         else:
             step()
+
+    def run_or_capture(self, key: Hashable, step: Callable[[], None]) -> None:
+        """Replay this key's graph. If it has none, call `step`, and then capture it for the next time.
+
+        Without VRAM for the graph, the step stays uncaptured, and the next call tries again.
+        """
+        if (graph := self._graphs.get(key)) is not None:
+            graph.replay()
+            return
+        step()
+        with suppress(torch.OutOfMemoryError):
+            self._capture(key, step)
 
     @contextmanager
     def mode(self, mode: Mode) -> Iterator[None]:

@@ -11,19 +11,9 @@ from torch.nn import functional as F
 
 from dspark.models.engines.on_torch.coded.experts_on_torch import StackedExpertMatrix
 from dspark.models.engines.on_torch.linear import Linear
+from dspark.models.engines.on_torch.operators import PLAIN_TORCH, Operators
 
 EMBEDDING = "model.embed_tokens.weight"
-
-
-@dataclass(frozen=True, slots=True)
-class Norm:
-    """RMS norm of the last dimension."""
-
-    weight: Tensor | None
-    eps: float
-
-    def __call__(self, x: Tensor) -> Tensor:
-        return F.rms_norm(x, x.shape[-1:], self.weight, self.eps)
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,7 +34,8 @@ class LayerWeights:
     `tensors` comes from `joined_weights`, which has checked it against the config.
     """
 
-    def __init__(self, tensors: dict[str, Tensor], prefix: str, eps: float) -> None:
+    def __init__(self, tensors: dict[str, Tensor], prefix: str, eps: float, operators: Operators = PLAIN_TORCH) -> None:
+        self.operators = operators
         self._tensors = tensors
         self._prefix = prefix
         self._eps = eps
@@ -57,13 +48,13 @@ class LayerWeights:
     def norm(self, name: str, eps: float | None = None) -> Callable[[Tensor], Tensor]:
         """Return a norm, or the identity if the family does not have it. `eps` replaces the model's usual epsilon."""
         weight = self._take_optional(f"{name}.weight")
-        return (lambda x: x) if weight is None else Norm(weight, eps or self._eps)
+        return (lambda x: x) if weight is None else self.operators.norm(weight, eps or self._eps)
 
     def stream_norm(self, name: str, streams: int) -> StreamNorm:
         return StreamNorm(self.take(name).view(streams, -1), self._eps)
 
     def linear(self, name: str) -> Linear:
-        return Linear(self.take(name), self._take_optional(f"{name}.bias"))
+        return self.operators.linear(self.take(name), self._take_optional(f"{name}.bias"))
 
     def stack(self, name: str, count: int) -> StackedExpertMatrix:
         """Return one matrix of each of `count` experts, with their scales and biases."""

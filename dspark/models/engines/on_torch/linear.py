@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 from torch.nn import functional as F
 
-from dspark.models.engines.on_torch import fp32_products
+from dspark.models.engines.on_torch import activations, fp32_products
 
 
 class Linear:
@@ -21,8 +21,15 @@ class Linear:
         self._matmul = _choose_matmul(weight)
         self._bias = bias
 
-    def __call__(self, x: Tensor) -> Tensor:
-        return self._matmul(x) if self._bias is None else self._matmul(x) + self._bias
+    def __call__(self, x: Tensor, residual: Tensor | None = None) -> Tensor:
+        """Return the product, added to `residual` if there is one."""
+        y = self._matmul(x) if self._bias is None else self._matmul(x) + self._bias
+        return y if residual is None else residual + y
+
+    def gated(self, x: Tensor, gelu: bool) -> Tensor:
+        """Return the second half of the product times the activation of its first half, which is GELU or SiLU."""
+        gate, up = self(x).chunk(2, dim=-1)
+        return activations.activate(gate, gelu) * up
 
 
 def _choose_matmul(weight: Tensor) -> Callable[[Tensor], Tensor]:

@@ -14,6 +14,7 @@ from torch import Tensor
 from dspark.models.config import ModelConfigError
 from dspark.models.engines.on_torch.decoder import TargetModel
 from dspark.models.engines.on_torch.fp4_experts import stays_quantized
+from dspark.models.engines.on_torch.operators import PLAIN_TORCH, Operators
 from dspark.models.engines.on_torch.placing import prepare_device
 from dspark.models.engines.on_torch.support import check_unrotated
 from dspark.models.engines.shares import RankShare
@@ -94,13 +95,21 @@ def load_target(
     dtype: torch.dtype,
     max_positions: int | None = None,
     share: RankShare | None = None,
+    operators: Operators = PLAIN_TORCH,
 ) -> TargetModel:
     """Read every weight and build the network. This takes seconds, so do not call it on the event loop."""
     config = share.sizes(source.config) if share else source.config
     weights = read_weights(source, keep_codes=True, share=share)
     table = source.ngram_table() if config.ngrams else None
     return TargetModel(
-        config, weights, device=device, dtype=dtype, max_positions=max_positions, share=share, ngram_table=table
+        config,
+        weights,
+        device=device,
+        dtype=dtype,
+        max_positions=max_positions,
+        share=share,
+        ngram_table=table,
+        operators=operators,
     )
 
 

@@ -5,20 +5,18 @@ is its new tokens, and *taps* are the hidden states that a drafter reads.
 """
 
 from collections.abc import Sequence
-from typing import cast
 
 import torch
 
 from dspark.models.description import ModelDescription
 from dspark.models.engines.on_torch.decoder import TargetModel
-from dspark.models.engines.on_torch.device_logits import TorchLogits
+from dspark.models.engines.on_torch.device_logits import PassDownload
 from dspark.models.engines.on_torch.kv_cache import KVCache
 from dspark.models.engines.on_torch.loading import DTYPES, load_target
-from dspark.models.engines.on_torch.staging import DeviceStaging
 from dspark.models.engines.shares import RankShare
 from dspark.models.files.target_source import TargetSource
 from dspark.models.saved import Saved
-from dspark.models.segments import ForwardResult, Logits, Segment
+from dspark.models.segments import ForwardResult, Segment
 
 
 class TorchTarget:
@@ -33,8 +31,7 @@ class TorchTarget:
         self.config = network.config
         self._threads = threads
         self.description = ModelDescription.of_decoder(network.config, network.dtype.itemsize, compiled=False)
-        self._keeps_logits = keep_logits and network.device.type != "cpu"
-        self._top_k_staging, self._row_staging = (DeviceStaging(network.device, grows=True) for _ in range(2))
+        self._download = PassDownload(network.staging, keeps_logits=keep_logits and network.device.type != "cpu")
 
     @classmethod
     def load(
@@ -102,15 +99,7 @@ class TorchTarget:
             torch.set_num_threads(self._threads)
         result = self.network.forward(cache, segments, tap_layers=tap_layers, logit_rows=logit_rows)
         token_count = sum(len(segment.tokens) for segment in segments)
-        # If the logits stay on the device, only each row's maximum and argmax are downloaded.
-        values, *argmaxes = result.logits.max(-1) if self._keeps_logits else (result.logits,)
-        taps = result.logits.new_empty(token_count, 0, dtype=torch.bfloat16) if result.taps is None else result.taps
-        finite_flags = () if result.finite is None else (result.finite,)
-        host_values, host_taps, *extras = self.network.staging.download(values.float(), taps, *argmaxes, *finite_flags)
-        if finite_flags and not extras[-1]:  # the KV entries may hold NaN now
+        forward_result, is_finite = self._download(result.logits, result.taps, token_count, result.finite)
+        if not is_finite:  # the KV entries may hold NaN now
             cache.slots_with_nan.update(segment.slot for segment in segments)
-        if not self._keeps_logits:
-            return ForwardResult(host_values, host_taps)
-        argmax_ids = extras[0].tolist()
-        device_logits = TorchLogits(result.logits, host_values, argmax_ids, self._top_k_staging, self._row_staging)
-        return ForwardResult(cast(Logits, device_logits), host_taps)
+        return forward_result

@@ -23,10 +23,8 @@ def find_triton_obstacle(
     """
     try:
         actual = kernels()
-    except ImportError:
-        reason = f"Triton is not installed ({install_command('triton')})"
     except Exception as error:  # Triton's compiler, the C compiler and the driver each raise their own types
-        reason = f"Triton does not run here ({type(error).__name__}: {' '.join(str(error).split())[:200]})"
+        reason = describe_triton_error(error)
     else:
         expected = reference().float()
         if (actual - expected).norm() <= RELATIVE_TOLERANCE * expected.norm():
@@ -34,6 +32,13 @@ def find_triton_obstacle(
         reason = "Triton's kernels give wrong results here"
     say_once(f"{reason}: {fallback_warning}")
     return reason
+
+
+def describe_triton_error(error: Exception) -> str:
+    """Return in a few words why kernels that have raised `error` cannot be used."""
+    if isinstance(error, ImportError):
+        return f"Triton is not installed ({install_command('triton')})"
+    return f"Triton does not run here ({type(error).__name__}: {' '.join(str(error).split())[:200]})"
 
 
 @cache

@@ -125,6 +125,12 @@ class CachedSlotTable:
         """Count the KV entries that these running requests need in the KV pool. Shared ones count once."""
         return self.shared.count({sequence.slot: len(sequence.tokens) for sequence in running})
 
+    def fit_within(self, running: list[Sequence], limit_tokens: float) -> bool:
+        """Return whether these running requests need at most this many KV entries."""
+        # Counting the shared entries takes time for each pair of requests, so it is done only if they matter.
+        unshared_tokens = sum([len(sequence.tokens) for sequence in running])
+        return unshared_tokens <= limit_tokens or self.count_cells(running) <= limit_tokens
+
     def remove_earlier_turns(self, text: CachedText, source: CachedText) -> None:
         """Remove the outdated turns of the chat of `text`, if its client does not repeat earlier turns exactly.
 

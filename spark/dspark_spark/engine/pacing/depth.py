@@ -143,6 +143,7 @@ class DepthPlanner:
         has_constant_pass_time: whether the time of a target pass depends only on its size, which is not so with MoE.
         reuses_graph: whether a change of the batch's size slows the target's next passes.
         verifies_separately: whether each request with drafts takes the target a pass of its own.
+        has_early_stop: whether the host sees the drafts before the pass, and can drop the unlikely ones.
     """
 
     def __init__(
@@ -155,7 +156,9 @@ class DepthPlanner:
         has_constant_pass_time: bool = True,
         reuses_graph: bool = False,
         verifies_separately: bool = False,
+        has_early_stop: bool = True,
     ) -> None:
+        self._has_early_stop = has_early_stop
         self._is_autoregressive = in_passes
         self._has_constant_pass_time = has_constant_pass_time
         self._reuses_graph = reuses_graph
@@ -310,7 +313,7 @@ class DepthPlanner:
         ones, so the early stop verifies them only where they are likely to be accepted. The same goes for a draft
         model whose drafting `is_cheap`, as it is on a machine that works ahead.
         """
-        if not depth or (self._is_autoregressive and not is_cheap):
+        if not (depth and self._has_early_stop) or (self._is_autoregressive and not is_cheap):
             return depth
         return 2 * depth + 1 if lane is Lane.GREEDY else depth + 1
 

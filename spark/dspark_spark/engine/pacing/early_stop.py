@@ -89,8 +89,8 @@ def cut_at_forbidden_draft(sequence: Request, proposal: Proposal | None) -> Prop
     That draft stays and is rejected, so that the correction comes from its residual distribution. If the request's
     grammar masks are expensive, the proposal ends at the last mask that is already computed.
     """
-    if proposal is None:
-        return None
+    if proposal is None or proposal.is_pending:
+        return proposal
     state = sequence.edit_state()
     if state is None or state.grammar is None:
         return proposal

@@ -1,0 +1,108 @@
+"""A draft model inside the round. `proposer` describes the methods.
+
+Each draft takes one pass of the model. A pass has two tokens for each request: the newest, and the one before it. After
+a round that accepted every draft, that one has no entries yet, and computing it always gives all passes one shape.
+
+Passes for a request without drafts would only cost time. So its entries fall behind, and `catch_up` writes them at once
+when it drafts again or ends.
+"""
+
+from collections.abc import Sequence
+from functools import partial
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from dspark.drafters.in_round.proposer import Draw, Text
+from dspark.models.engines.on_cuda import trial
+from dspark.models.engines.on_cuda.paged_batch import PagedTokens, SegmentArrays, pad_count
+from dspark.models.engines.on_cuda.paged_cache import PagedKVCache
+from dspark.models.engines.on_cuda.paged_decoder import PagedDecoder
+from dspark.models.engines.on_cuda.sizes import MAX_GRAPH_TOKENS
+from dspark.models.engines.on_torch.graphs import StepGraphs
+from dspark.models.segments import Segment
+
+
+class ModelProposer:
+    """A `Proposer` for the draft model `decoder`, whose first `shared_vocab_size` token ids are the target's."""
+
+    tap_layers: Sequence[int] = ()
+    draft_ids: Tensor | None = None
+
+    def __init__(self, decoder: PagedDecoder, shared_vocab_size: int) -> None:
+        self.kv_shape = decoder.kv_shape
+        self._decoder = decoder
+        self._shared_vocab_size = shared_vocab_size
+
+    def attach(self, cache: PagedKVCache, max_pass_tokens: int) -> None:
+        self._cache = cache
+        self._written = [0] * cache.padding_slot
+        """The number of each slot's leading positions that have their entries."""
+        self._chains = self._decoder.new_batch(2 * pad_count(cache.padding_slot))
+        self._backlog = self._decoder.new_batch(max_pass_tokens)
+        self._backlog_graphs = StepGraphs(cache.device)
+        trial.compile_kernels(self._decoder)
+
+    def add_request(self, text: Text, *, is_nearly_greedy: bool) -> None:
+        self._written[text.slot] = text.computed
+
+    def stage(self, texts: Sequence[Text], padded_count: int, depth: int) -> None:
+        self.catch_up([Text(slot, tokens, anchor_position - 1) for slot, tokens, anchor_position in texts])
+        for slot, _, anchor_position in texts:
+            self._cache.reserve(slot, anchor_position, anchor_position + depth)
+        rows = np.array([(slot, anchor_position - 1, *tokens[-2:]) for slot, tokens, anchor_position in texts])
+        pairs = SegmentArrays(rows[:, 0], rows[:, 1], np.full(len(texts), 2), self._embeddable(rows[:, 2:].ravel()))
+        self._chains.stage(self._cache, pairs, 2 * padded_count, lookahead_tokens=depth - 1)
+
+    def propose(self, padded_count: int, depth: int, draw: Draw) -> list[Tensor]:
+        tokens = self._chains.read(2 * padded_count)
+        chain: list[Tensor] = []
+        for index in range(depth):
+            if chain:
+                ids = torch.stack([tokens.ids[1::2], chain[-1]], dim=1).flatten()
+                tokens = tokens._replace(ids=ids, positions=tokens.positions + 1)
+            hidden, _ = self._decoder.run(self._cache, tokens)
+            logits, _ = self._decoder.network.head(hidden[1::2].clone())
+            chain.append(draw(logits[:, : self._shared_vocab_size].contiguous(), index, None))
+        return chain
+
+    def write_context(self, tokens: PagedTokens, taps: Tensor) -> None:
+        raise AssertionError("a draft model reads no taps")
+
+    def keep(self, slot: int, length: int) -> None:
+        self._written[slot] = length
+
+    def catch_up(self, texts: Sequence[Text]) -> None:
+        segments: list[Segment] = []
+        room_tokens = self._backlog.max_tokens
+        for slot, tokens, computed in texts:
+            while (start := self._written[slot]) < computed:
+                end = min(computed, start + room_tokens)
+                segments.append(Segment(slot, start, tokens[start:end]))
+                self._written[slot] = end
+                room_tokens -= end - start
+                if not room_tokens:
+                    self._compute(segments)
+                    segments = []
+                    room_tokens = self._backlog.max_tokens
+        if segments:
+            self._compute(segments)
+
+    def _compute(self, segments: Sequence[Segment]) -> None:
+        # No page is reserved. A shared one has the same tokens for all its slots, which all gain by these entries.
+        arrays = SegmentArrays.of(segments)
+        padded_count = pad_count(len(arrays.ids))
+        self._backlog.stage(self._cache, arrays._replace(ids=self._embeddable(arrays.ids)), padded_count)
+        run_pass = partial(self._run_backlog, padded_count)
+        if padded_count <= MAX_GRAPH_TOKENS and self._decoder.operators.can_capture:
+            self._backlog_graphs.run_or_capture(padded_count, run_pass)
+        else:
+            run_pass()
+
+    def _run_backlog(self, padded_count: int) -> None:
+        self._decoder.run(self._cache, self._backlog.read(padded_count))
+
+    def _embeddable(self, ids: Sequence[int] | np.ndarray) -> np.ndarray:
+        """Return the ids with 0 in place of those that only the target has."""
+        return np.where(np.asarray(ids) < self._shared_vocab_size, ids, 0)

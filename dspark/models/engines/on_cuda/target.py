@@ -1,0 +1,94 @@
+"""The paged decoder behind the `Target` interface, whose methods `segments.py` describes.
+
+The prefix cache uses this interface. So does a server with draft workers, whose drafts and taps (hidden states for the
+drafter) pass through the host. Any other server runs the `decoder` in `dspark_spark.cuda_runner`.
+"""
+
+from collections.abc import Sequence
+
+import numpy as np
+import torch
+
+from dspark.models.engines.on_cuda import trial
+from dspark.models.engines.on_cuda.paged_attention import PagedOperators
+from dspark.models.engines.on_cuda.paged_cache import KvShape, PagedKVCache
+from dspark.models.engines.on_cuda.paged_decoder import PagedDecoder
+from dspark.models.engines.on_cuda.sizes import describe_paged_decoder
+from dspark.models.engines.on_torch.device_logits import PassDownload
+from dspark.models.engines.on_torch.loading import load_target
+from dspark.models.files.target_source import TargetSource
+from dspark.models.saved import Saved
+from dspark.models.segments import ForwardResult, Segment
+
+
+class PagedTarget:
+    """A target of the engine `cuda`. Its passes give `DeviceLogits`."""
+
+    def __init__(self, decoder: PagedDecoder) -> None:
+        network = decoder.network
+        self.decoder = decoder
+        self.description = describe_paged_decoder(network.config)
+        self.kernels = decoder.operators.name
+        self.drafter_shapes: list[KvShape] = []
+        """The sizes of a local drafter's KV entries, which each new cache holds beside the target's."""
+        self._download = PassDownload(network.staging, keeps_logits=True)
+
+    @classmethod
+    def load(
+        cls,
+        source: TargetSource,
+        *,
+        device: str,
+        max_positions: int | None,
+        threads: int | None = None,
+        dtype: torch.dtype = torch.bfloat16,
+        operators: PagedOperators | None = None,
+    ) -> PagedTarget:
+        """Load a dense decoder. By default it runs on the kernels, if those pass their trial on this GPU."""
+        if threads is not None:
+            torch.set_num_threads(threads)
+        operators = operators or trial.choose_operators(torch.device(device), source.config)
+        network = load_target(source, device=device, dtype=dtype, max_positions=max_positions, operators=operators)
+        decoder = PagedDecoder(network, operators)
+        trial.compile_kernels(decoder)
+        return cls(decoder)
+
+    def new_cache(self, slots: int, length: int, pool: int | None = None) -> PagedKVCache:
+        network = self.decoder.network
+        shapes = [self.decoder.kv_shape, *self.drafter_shapes]
+        return PagedKVCache(shapes, slots, length, pool, network.device, network.dtype)
+
+    def copy_kv(self, cache: PagedKVCache, source: int, slot: int, count: int, start: int = 0) -> None:
+        cache.share(source, slot, count, start)
+
+    def saved_bytes(self, cache: PagedKVCache, count: int) -> int:
+        return cache.saved_bytes(count)
+
+    @torch.inference_mode()
+    def save_kv(self, cache: PagedKVCache, slot: int, count: int, start: int = 0) -> Saved:
+        return cache.save(slot, count, start)
+
+    @torch.inference_mode()
+    def restore_kv(self, cache: PagedKVCache, saved: Saved, slot: int, count: int, start: int = 0) -> None:
+        cache.restore(saved, slot, count, start)
+
+    def free_slot(self, cache: PagedKVCache, slot: int, keep: int = 0) -> None:
+        cache.free(slot, keep)
+
+    @torch.inference_mode()
+    def forward(
+        self,
+        cache: PagedKVCache,
+        segments: Sequence[Segment],
+        *,
+        tap_layers: Sequence[int] = (),
+        logit_rows: Sequence[int] | None = None,
+    ) -> ForwardResult:
+        network = self.decoder.network
+        hidden, taps = self.decoder.run_segments(cache, segments, tap_layers)
+        token_count = len(hidden)
+        if logit_rows is not None:
+            hidden = hidden[network.staging.upload(np.array(logit_rows, np.int64))[0]]
+        logits, _ = network.head(hidden)
+        result, _ = self._download(logits, taps, token_count)
+        return result

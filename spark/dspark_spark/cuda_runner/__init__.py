@@ -1,0 +1,8 @@
+"""The model runner of the engine `cuda`, which drafts, verifies and samples on the GPU.
+
+- `runner` is the `ModelRunner`, and turns requests into arrays and verdicts into outcomes.
+- `device_round` has the round's CUDA graphs and buffers. Start reading there.
+- `sampled_requests` tells the device's sampler about the requests.
+- `scoring` reads logprobs.
+- `loading` puts a runner together.
+"""

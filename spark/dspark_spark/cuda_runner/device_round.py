@@ -1,0 +1,199 @@
+"""A speculative round on the GPU, as four parts that are each a CUDA graph:
+
+    draft            the drafter draws each request's drafts, and writes them among the tokens of the pass
+    forward          the target computes anchors, drafts and prefill chunks
+    sample           the LM head gives logits, and the sampler accepts drafts and draws the next token
+    write_context    the drafter takes in the target's hidden states (*taps*)
+
+The host launches them back to back, and waits once, for the verdicts. It commits those while `write_context` runs.
+
+Each part is padded to a size of its own (`pad_count`), so few graphs serve all batches. One graph for the whole round
+would need every combination of those sizes. A graph is captured when its size first occurs. A pass of more than
+`MAX_GRAPH_TOKENS` is launched kernel by kernel, which the GPU takes longer to compute than the host to launch.
+
+A *row* is a token of the pass that needs logits, and a *record* is what the sampler knows of a request.
+"""
+
+from collections.abc import Callable, Hashable, Sequence
+from functools import partial
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from dspark.drafters.in_round.proposer import Proposer, Text
+from dspark.models.engines.on_cuda.attention_plan import Int64s
+from dspark.models.engines.on_cuda.mirror import MirroredTable
+from dspark.models.engines.on_cuda.paged_batch import SegmentArrays, pad_count
+from dspark.models.engines.on_cuda.paged_cache import PagedKVCache
+from dspark.models.engines.on_cuda.paged_decoder import PagedDecoder
+from dspark.models.engines.on_cuda.sizes import MAX_GRAPH_TOKENS
+from dspark.models.engines.on_torch.graphs import StepGraphs
+from dspark.sampling.on_device.records import RECORD_WORDS
+from dspark.sampling.on_device.sampler import DeviceSampler
+
+
+class DeviceRound:
+    """The buffers and graphs for rounds of `decoder` and `proposer` over `cache`. Use it in torch's inference mode.
+
+    A pass has at most `max_pass_tokens`, of which at most `MAX_GRAPH_TOKENS` are rows. A chain has at most `max_depth`
+    drafts. The logits of `suppressed_ids` are minus infinity.
+    """
+
+    def __init__(
+        self,
+        decoder: PagedDecoder,
+        cache: PagedKVCache,
+        sampler: DeviceSampler,
+        proposer: Proposer | None,
+        *,
+        max_pass_tokens: int,
+        max_depth: int,
+        suppressed_ids: Sequence[int],
+    ) -> None:
+        network = decoder.network
+        device = network.device
+        self._decoder = decoder
+        self._cache = cache
+        self._sampler = sampler
+        self._proposer = proposer
+        self._tap_layers = proposer.tap_layers if proposer else ()
+        self._graphs = StepGraphs(device)
+        self._suppressed_ids = torch.tensor(suppressed_ids, dtype=torch.int64, device=device)
+        self._max_records = pad_count(cache.padding_slot)
+
+        # The inputs. The batch's last token belongs to no pass, and takes the drafts that nobody has asked for.
+        self._unused_token = max_pass_tokens
+        self._batch = decoder.new_batch(max_pass_tokens + 1)
+        self._draft_records = MirroredTable(self._max_records, RECORD_WORDS, device)
+        self._draft_places = MirroredTable(self._max_records, max(1, max_depth), device)
+        self._records = MirroredTable(self._max_records, RECORD_WORDS, device)
+        self._rows = MirroredTable(MAX_GRAPH_TOKENS, 2, device)
+
+        # What one part leaves for the next.
+        hidden_size = network.config.hidden_size
+        self._hidden = torch.zeros(max_pass_tokens, hidden_size, dtype=network.dtype, device=device)
+        tap_width = len(self._tap_layers) * hidden_size
+        self._taps = torch.zeros(max_pass_tokens, tap_width, dtype=torch.bfloat16, device=device)
+        self.logits = torch.empty(MAX_GRAPH_TOKENS, network.config.vocab_size, dtype=torch.float32, device=device)
+        """The logits of the last round's rows."""
+
+        # The results.
+        self._host_ids = torch.zeros(MAX_GRAPH_TOKENS, dtype=torch.int64, pin_memory=True)
+        self._host_verdicts = torch.zeros(sampler.verdicts.shape, dtype=sampler.verdicts.dtype, pin_memory=True)
+        self._draft_begun, self._draft_ended, self._downloaded = (
+            torch.cuda.Event(enable_timing=True)  # type: ignore[no-untyped-call]
+            for _ in range(3)
+        )
+        self._padded_tokens = 0
+
+    @property
+    def graph_count(self) -> int:
+        return len(self._graphs)
+
+    def stage_pass(self, segments: SegmentArrays, token_count: int) -> None:
+        """Upload a pass of at least `token_count` tokens, with placeholders for the drafts that `draft` will draw."""
+        self._padded_tokens = pad_count(token_count)
+        self._batch.stage(self._cache, segments, self._padded_tokens)
+
+    def draft(self, texts: Sequence[Text], records: Int64s, anchor_indices: Int64s, depths: Int64s) -> None:
+        """Draw `depths` drafts for the texts, and put them after the tokens of the pass at `anchor_indices`."""
+        assert self._proposer is not None
+        padded_count = len(records)
+        depth = int(depths.max())
+        self._proposer.stage(texts, padded_count, depth)
+        self._draft_records.edit()[:padded_count] = records
+        self._draft_records.upload(padded_count)
+        indices = np.arange(depth)
+        places = self._draft_places.edit()
+        places[:padded_count] = self._unused_token
+        places[: len(texts), :depth] = np.where(
+            indices < depths[:, None], anchor_indices[:, None] + 1 + indices, self._unused_token
+        )
+        self._draft_places.upload(padded_count)
+        self._draft_begun.record()
+        self._run(("draft", padded_count, depth), partial(self._draft, padded_count, depth))
+        self._draft_ended.record()
+
+    def _draft(self, padded_count: int, depth: int) -> None:
+        proposer = self._proposer
+        assert proposer is not None
+        records = self._draft_records.on_device[:padded_count]
+
+        def draw(logits: Tensor, index: int, forced_tokens: Tensor | None) -> Tensor:
+            return self._sampler.draw_drafts(logits, proposer.draft_ids, records, index, forced_tokens)
+
+        drafts = torch.stack(proposer.propose(padded_count, depth, draw), dim=1)
+        self._batch.ids[self._draft_places.on_device[:padded_count, :depth]] = drafts
+
+    def forward(self) -> None:
+        self._run(("forward", self._padded_tokens), self._forward, self._padded_tokens)
+
+    def _forward(self) -> None:
+        token_count = self._padded_tokens
+        hidden, taps = self._decoder.run(self._cache, self._batch.read(token_count), self._tap_layers)
+        self._hidden[:token_count] = hidden
+        if taps is not None:
+            self._taps[:token_count] = taps
+
+    def count_records(self, row_count: int) -> int:
+        """Return the number of records, with padding, that `sample` takes for this many rows."""
+        return min(pad_count(row_count), self._max_records)
+
+    def sample(self, records: Int64s, token_indices: Sequence[int], record_indices: Int64s) -> None:
+        """Verify and sample. Each row is the pass's token at an index, and belongs to the record at another."""
+        row_count = len(token_indices)
+        padded_count = pad_count(row_count)
+        self._records.edit()[: len(records)] = records
+        self._records.upload(len(records))
+        rows = self._rows.edit()
+        rows[:row_count, 0] = token_indices
+        rows[:row_count, 1] = record_indices
+        rows[row_count:padded_count] = 0, -1
+        self._rows.upload(padded_count)
+        self._run(("sample", padded_count), partial(self._sample, padded_count))
+
+    def _sample(self, row_count: int) -> None:
+        token_indices, record_indices = self._rows.on_device[:row_count].unbind(1)
+        logits = self.logits[:row_count].copy_(self.compute_logits(token_indices))
+        records = self._records.on_device[: self.count_records(row_count)]
+        self._sampler.verify(logits, self._batch.ids[token_indices], record_indices.clone(), records)
+
+    def compute_logits(self, token_indices: Tensor) -> Tensor:
+        """Return the logits of the last pass's tokens at these indices, in fp32."""
+        logits, _ = self._decoder.network.head(self._hidden[token_indices])
+        if len(self._suppressed_ids):
+            logits.index_fill_(1, self._suppressed_ids, -torch.inf)
+        return logits.float()
+
+    def write_context(self) -> None:
+        if self._tap_layers:
+            self._run(("write_context", self._padded_tokens), self._write_context, self._padded_tokens)
+
+    def _write_context(self) -> None:
+        assert self._proposer is not None
+        self._proposer.write_context(self._batch.read(self._padded_tokens), self._taps[: self._padded_tokens])
+
+    def begin_download(self, token_count: int, verdict_count: int) -> None:
+        """Begin to fetch the first tokens of the pass, with their drafts, and the first verdicts."""
+        if token_count:
+            self._host_ids[:token_count].copy_(self._batch.ids[:token_count], non_blocking=True)
+        if verdict_count:
+            self._host_verdicts[:verdict_count].copy_(self._sampler.verdicts[:verdict_count], non_blocking=True)
+        self._downloaded.record()
+
+    def end_download(self, token_count: int, verdict_count: int) -> tuple[list[int], list[list[int]]]:
+        """Wait for what `begin_download` has asked for, and return it. The GPU may go on with later parts."""
+        self._downloaded.synchronize()
+        return self._host_ids[:token_count].tolist(), self._host_verdicts[:verdict_count].tolist()
+
+    def read_draft_s(self) -> float:
+        """Return the GPU's time for the last `draft`, which must have ended."""
+        elapsed_ms: float = self._draft_begun.elapsed_time(self._draft_ended)
+        return elapsed_ms / 1000
+
+    def _run(self, key: Hashable, part: Callable[[], None], token_count: int = 0) -> None:
+        if self._decoder.operators.can_capture and token_count <= MAX_GRAPH_TOKENS:
+            self._graphs.run_or_capture(key, part)
+        else:
+            part()

@@ -1,0 +1,252 @@
+"""The `ModelRunner` that computes a whole step on the GPU. `engine.model_runner` describes its methods.
+
+The host uploads each request's last token and a few numbers, and gets back its drafts and a *verdict*: the number of
+accepted drafts, the token after them, and a status. Two kinds of request take more (`SamplerPath`):
+
+- One with a grammar or similar bans needs a mask for each draft. The host fetches the drafts, and makes the masks while
+  the target computes.
+- One with a rare sampler, such as DRY, has its logits fetched, and is judged by the CPU's sampler.
+
+Invariant: the number of each request's drafts is fixed before any is drawn, and all of them are verified.
+"""
+
+import time
+from collections import abc
+from contextlib import suppress
+from typing import Any, cast
+
+import numpy as np
+import torch
+
+from dspark.drafters.in_round.proposer import Proposer, Text
+from dspark.drafters.kind import NEARLY_GREEDY_TEMPERATURE
+from dspark.models.engines.on_cuda.paged_batch import SegmentArrays, pad_count
+from dspark.models.engines.on_cuda.sizes import MAX_GRAPH_TOKENS
+from dspark.models.engines.on_cuda.target import PagedTarget
+from dspark.models.segments import Taps, Target
+from dspark.sampling.grammar import GrammarError
+from dspark.sampling.on_device.records import RECORD_WORDS, Status
+from dspark.sampling.on_device.sampler import DeviceSampler, SamplerPath
+from dspark.startup.speculative import RejectionMethod, ResolvedDrafter
+from dspark_proto import Lane
+from dspark_spark.cuda_runner import scoring
+from dspark_spark.cuda_runner.device_round import DeviceRound
+from dspark_spark.cuda_runner.sampled_requests import SampledRequests, StepRequests, pad_records
+from dspark_spark.drafting.proposals import Proposal
+from dspark_spark.engine.acceptance import REQUEST_ERRORS, judge
+from dspark_spark.engine.sequence import MAX_FORCED_TOKENS, Sequence
+from dspark_spark.engine.step import EngineStep, PendingCommit
+
+_NO_TAPS: Taps = np.empty((0, 0), np.uint16)
+"""The taps of a decoding request on the host, where no worker needs any."""
+
+
+class CudaRunner:
+    """Computes the steps of a `PagedTarget`, whose prefill chunks together have at most `max_prefill_tokens`.
+
+    `proposer` is the loaded `drafter`. Without them, only prompt lookup and grammars draft.
+    """
+
+    is_asynchronous = True
+    max_sampled_rows: int | None = MAX_GRAPH_TOKENS
+
+    def __init__(
+        self, max_prefill_tokens: int, drafter: ResolvedDrafter | None = None, proposer: Proposer | None = None
+    ) -> None:
+        self.drafts_in_round = proposer is not None
+        self._max_prefill_tokens = max_prefill_tokens
+        self._drafter = drafter
+        self._proposer = proposer
+        self._method: RejectionMethod = drafter.rejection_sample_method if drafter else "block"
+
+    @torch.inference_mode()
+    def attach_target(self, model: Target, kv_cache: Any) -> None:
+        decoder = cast(PagedTarget, model).decoder
+        slots = kv_cache.padding_slot
+        max_depth = self._drafter.depth if self._drafter else 0
+        # A request that computes tokens which its grammar has forced is exempt from the budget for prefill.
+        max_pass_tokens = MAX_GRAPH_TOKENS + self._max_prefill_tokens + slots * (1 + MAX_FORCED_TOKENS)
+        self._cache = kv_cache
+        with torch.cuda.device(kv_cache.device):
+            self._sampler = DeviceSampler(
+                slots,
+                model.description.vocab_size,
+                MAX_GRAPH_TOKENS,
+                max_depth,
+                kv_cache.device,
+                method=self._method,
+                uses_kernels=decoder.operators.uses_kernels,
+            )
+            self._sampler.warm_up()
+            if self._proposer is not None:
+                self._proposer.attach(kv_cache, max_pass_tokens)
+        self._requests = SampledRequests(self._sampler, self._drafter)
+        self._round = DeviceRound(
+            decoder,
+            kv_cache,
+            self._sampler,
+            self._proposer,
+            max_pass_tokens=max_pass_tokens,
+            max_depth=max_depth,
+            suppressed_ids=model.description.suppressed_ids,
+        )
+
+    def detach_target(self) -> None:
+        del self._cache, self._sampler, self._requests, self._round
+
+    def make_pass_timer(self, text: abc.Sequence[int]) -> abc.Callable[[int], float]:
+        return self._time_pass
+
+    @torch.inference_mode()
+    def _time_pass(self, token_count: int) -> float:
+        """Time the graphs of a pass and its sampling on padding, since their time does not depend on the tokens."""
+        round_ = self._round
+        records = np.zeros((round_.count_records(token_count), RECORD_WORDS), np.int64)
+        graph_count = round_.graph_count
+        started_s = time.perf_counter()
+        with torch.cuda.device(self._cache.device):
+            round_.stage_pass(SegmentArrays.of([]), token_count)
+            round_.forward()
+            round_.sample(records, range(token_count), np.full(token_count, -1))
+            round_.begin_download(0, 0)
+            round_.end_download(0, 0)
+        has_captured = round_.graph_count > graph_count
+        return self._time_pass(token_count) if has_captured else time.perf_counter() - started_s
+
+    @torch.inference_mode()
+    def add_request(self, sequence: Sequence) -> None:
+        if self._proposer is not None:
+            is_cold = self._requests.draft_temperature(sequence) < NEARLY_GREEDY_TEMPERATURE
+            text = Text(sequence.slot, sequence.tokens, sequence.computed)
+            self._proposer.add_request(text, is_nearly_greedy=is_cold and sequence.lane is not Lane.MATCH)
+
+    @torch.inference_mode()
+    def remove_request(self, sequence: Sequence) -> None:
+        self._requests.remove(sequence.slot)
+        self._catch_up([Text(sequence.slot, sequence.tokens, sequence.computed)])
+
+    def _catch_up(self, texts: abc.Sequence[Text]) -> None:
+        """Let the drafter write its entries of these texts, which later requests may share. That may fail."""
+        if self._proposer is not None:
+            with torch.cuda.device(self._cache.device), suppress(torch.OutOfMemoryError):
+                self._proposer.catch_up(texts)
+
+    @torch.inference_mode()
+    def launch(self, step: EngineStep, has_arrivals: abc.Callable[[], bool]) -> None:
+        round_ = self._round
+        batch = step.batch
+        graph_count = round_.graph_count
+        with torch.cuda.device(self._cache.device):
+            segments = SegmentArrays.reserving(self._cache, batch.segments())
+            round_.stage_pass(segments, len(segments.ids))
+            requests = None
+            if self._proposer is not None:
+                requests = self._requests.describe(batch.sampling())
+                self._launch_drafter(step, requests)
+            round_.forward()
+            # The GPU is busy from here on, so a step without a drafter has left this until now.
+            self._step_requests = requests or self._requests.describe(batch.sampling())
+            self._launch_sampler(step)
+            round_.write_context()
+        if batch.prefilling:
+            self._catch_up([Text(each.slot, each.tokens, each.computed + chunk) for each, chunk in batch.prefilling])
+        step.is_timed = round_.graph_count == graph_count
+
+    def _launch_drafter(self, step: EngineStep, requests: StepRequests) -> None:
+        drafted = np.flatnonzero(requests.is_drafted)
+        step.max_drafted_depth = 0
+        self._drafted_tokens = 0
+        if not len(drafted):
+            return
+        sequences = [requests.sampling[index][0] for index in drafted.tolist()]
+        texts = [Text(sequence.slot, sequence.tokens, len(sequence.tokens) - 1) for sequence in sequences]
+        records = pad_records(requests.records[drafted], pad_count(len(drafted)))
+        # The decoding requests come first in the pass, so their rows are also the indices of their tokens.
+        first_rows = requests.first_rows[drafted]
+        depths = requests.depths[drafted]
+        self._round.draft(texts, records, first_rows, depths)
+        step.max_drafted_depth = int(depths.max())
+        self._drafted_tokens = int(first_rows[-1] + 1 + depths[-1])
+        if SamplerPath.MASKED in requests.paths:
+            self._round.begin_download(self._drafted_tokens, 0)
+
+    def _launch_sampler(self, step: EngineStep) -> None:
+        round_ = self._round
+        requests = self._step_requests
+        self._mask_errors: dict[int, GrammarError] = {}
+        if SamplerPath.MASKED in requests.paths:
+            self._mask_errors = self._set_masks(step, requests)
+        if requests.sampling:
+            record_indices = np.arange(len(requests.sampling)).repeat(1 + requests.depths)
+            row_count = len(record_indices)
+            records = pad_records(requests.records, round_.count_records(row_count))
+            round_.sample(records, step.batch.logit_rows()[:row_count], record_indices)
+        round_.begin_download(self._drafted_tokens if step.max_drafted_depth else 0, len(requests.sampling))
+
+    def _set_masks(self, step: EngineStep, requests: StepRequests) -> dict[int, GrammarError]:
+        """Upload the masks of the requests that need some. Return the grammars' errors, by first row."""
+        pass_tokens = self._round.end_download(self._drafted_tokens, 0)[0] if step.max_drafted_depth else []
+        masked = []
+        for (sequence, proposal), path, row in zip(
+            requests.sampling, requests.paths, requests.first_rows.tolist(), strict=True
+        ):
+            if path is SamplerPath.MASKED and (edits := sequence.edit_state()) is not None:
+                drafts = _fill_in(proposal, pass_tokens, row).tokens if proposal else []
+                masked.append((row, edits, drafts))
+        return self._sampler.set_masks(masked)
+
+    def wait(self, step: EngineStep) -> None:
+        requests = self._step_requests
+        token_count = self._drafted_tokens if step.max_drafted_depth else 0
+        pass_tokens, self._verdicts = self._round.end_download(token_count, len(requests.sampling))
+        if step.max_drafted_depth:
+            step.drafter_s = self._round.read_draft_s()
+            step.batch.decoding = [
+                (sequence, proposal and _fill_in(proposal, pass_tokens, row))
+                for (sequence, proposal), row in zip(step.batch.decoding, requests.first_rows.tolist(), strict=False)
+            ]
+
+    def decide(self, step: EngineStep) -> None:
+        requests = self._step_requests
+        first_rows = requests.first_rows.tolist()
+        decoding = step.batch.decoding
+        step.outcomes = [PendingCommit(sequence, proposal, _NO_TAPS) for sequence, proposal in decoding]
+        step.outcomes += [PendingCommit(sequence, None, None) for sequence, _ in requests.sampling[len(decoding) :]]
+        for outcome, path, row, verdict in zip(step.outcomes, requests.paths, first_rows, self._verdicts, strict=True):
+            accepted, token, status = verdict
+            try:
+                if path is SamplerPath.HOST:
+                    outcome.settle(*self._judge_on_host(outcome, row))
+                elif status == Status.OK:
+                    outcome.settle(accepted, token)
+                else:
+                    outcome.error = self._mask_errors.get(row) or self._explain(outcome.sequence, status)
+            except REQUEST_ERRORS as error:
+                outcome.error = error
+            if self._proposer is not None and outcome.proposal is not None and not outcome.proposal.from_lookup:
+                # The last draft was no input of the drafter.
+                kept_drafts = min(outcome.accepted, len(outcome.proposal.tokens) - 1)
+                self._proposer.keep(outcome.sequence.slot, len(outcome.sequence.tokens) + kept_drafts)
+        with torch.inference_mode():
+            scoring.score_outcomes(step, first_rows, self._round, self._sampler)
+            if step.batch.prefilling:
+                scoring.score_prompts(step, self._round, self._sampler)
+
+    def _explain(self, sequence: Sequence, status: int) -> Exception:
+        return self._sampler.make_error(sequence.slot, status, len(sequence.tokens) - sequence.prompt_length)
+
+    def _judge_on_host(self, outcome: PendingCommit, first_row: int) -> tuple[int, int]:
+        sequence = outcome.sequence
+        proposal = outcome.proposal
+        depth = len(proposal.tokens) if proposal else 0
+        if proposal is not None and not proposal.from_lookup and sequence.lane is Lane.RATIO:
+            proposal = Proposal(proposal.tokens, self._sampler.read_proposal_rows(sequence.slot, depth))
+        logits = self._round.logits[first_row : first_row + 1 + depth].cpu().numpy()
+        return judge(sequence, logits, proposal, self._method)
+
+
+def _fill_in(proposal: Proposal, pass_tokens: list[int], anchor_index: int) -> Proposal:
+    """Return the proposal with the drafts that were drawn for it, if it was pending. Their q stays on the device."""
+    if not proposal.is_pending:
+        return proposal
+    return Proposal(pass_tokens[anchor_index + 1 : anchor_index + 1 + len(proposal.tokens)], ())

@@ -1,0 +1,51 @@
+"""Builds an engine on the CUDA runner, on whatever "cuda" is: the mock, interpreted kernels or a GPU."""
+
+import torch
+
+from dspark.models.engines.on_cuda.target import PagedTarget
+from dspark.models.engines.suppressing import suppressing
+from dspark.startup import speculative
+from dspark.targets.outline import open_outline
+from dspark.targets.source import open_target
+from dspark_spark.cuda_runner.loading import load_runner
+from dspark_spark.engine.engine import Engine
+from dspark_spark.engine.runner import EngineRunner
+from dspark_spark.engine.settings import EngineSettings
+from dspark_spark.monitoring.metrics import ServerMetrics
+from tests.support.rig import Rig
+
+
+def cuda_rig(target, drafter=None, *, depth=4, lookup=None, kernels=False, suppressed=(), fields=None, **settings):
+    """Without `kernels`, the reference operators compute in fp32, so that texts can be compared with the CPU's."""
+    settings = EngineSettings(
+        **{"slots": 4, "max_context": 256, "max_num_batched_tokens": 64, "adaptive_depth": False, **settings}
+    )
+    source = open_target(str(target))
+    arithmetic = {"dtype": torch.float32}
+    if kernels:
+        from dspark.models.engines.on_cuda.triton_operators import TritonOperators
+
+        arithmetic = {"operators": TritonOperators(torch.device("cuda"))}
+    model = PagedTarget.load(source, device="cuda", max_positions=settings.max_context + depth + 1, **arithmetic)
+    model = suppressing(model, suppressed, source.config.vocab_size)
+    resolved = None
+    if drafter is not None:
+        config = speculative.SpeculativeConfig(model=str(drafter), num_speculative_tokens=depth, **(fields or {}))
+        resolved = speculative.resolve(config, str(target), source.config)
+    runner = load_runner(model, open_outline(str(target)), resolved, settings.max_num_batched_tokens)
+    core = Engine(model, source.tokenizer(), settings, resolved, lookup_settings=lookup, model_runner=runner)
+    return Rig(None, EngineRunner(core, ServerMetrics(32)), None)
+
+
+def ask_all(rig, requests, max_tokens=12, **shared):
+    """Run the requests together, each with its own prompt and seed, and return their readers."""
+    readers = [
+        rig.ask(range(n, 250, 30), **{"seed": n, "max_tokens": max_tokens, **shared, **fields})
+        for n, fields in enumerate(requests)
+    ]
+    rig.finish(*readers)
+    return readers
+
+
+def logprobs_of(reader):
+    return [score for delta in reader.deltas for score in (*delta.prompt_logprobs, *delta.logprobs)]

@@ -1,0 +1,98 @@
+"""On the kernels, drafts, batches, cache hits and preemption change no text and no logprob."""
+
+import pytest
+import torch
+
+from dspark.drafters.in_round.repetition import RepetitionBonus
+from dspark.models.engines.on_cuda.paged_cache import KvShape, PagedKVCache
+from dspark.random_models.tiny_pair import write_drafter, write_target
+from dspark.startup.speculative import PromptLookupSettings
+from tests.dspark.parallel.hard_requests import DRY, ODD_THEN_EVEN, PENALTIES
+from tests.spark.cuda_runner.rigs import ask_all, cuda_rig, logprobs_of
+from tests.support.kernel_gpu import IS_INTERPRETED
+
+pytestmark = [pytest.mark.system, pytest.mark.gpu]
+
+SEEDED = {"temperature": 0.2, "lane": "match"}
+REQUESTS = [{"logprobs": 2}, {**SEEDED, "top_p": 0.9, "logprobs": 2}]
+if not IS_INTERPRETED:
+    REQUESTS += [
+        PENALTIES,
+        {"grammar": ODD_THEN_EVEN},
+        SEEDED | PENALTIES,
+        SEEDED | {"top_k": 5},
+        DRY | {"lane": "match"},
+    ]
+TOKENS = 6 if IS_INTERPRETED else 400
+SIZES = {"kernels": True, "max_context": 512, "slots": 8, "depth": 2 if IS_INTERPRETED else 4}
+
+
+@pytest.fixture(scope="module")
+def pair(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("pair")
+    sizes = {"num_hidden_layers": 2, "num_attention_heads": 2, "num_key_value_heads": 1, "max_position_embeddings": 512}
+    target = write_target(folder / "target", scale=0.04, **sizes)
+    return target, write_drafter(folder / "drafter", target)
+
+
+def answer_alone(rig, **shared):
+    return [
+        rig.answer(range(n, 250, 30), seed=n, max_tokens=TOKENS, **fields, **shared)
+        for n, fields in enumerate(REQUESTS)
+    ]
+
+
+def texts_of(readers):
+    return [(reader.ids, reader.finish, logprobs_of(reader)) for reader in readers]
+
+
+@pytest.mark.expensive_except("block")
+@pytest.mark.parametrize("source", ["block", "model", "lookup"])
+def test_drafts_and_neighbours_change_no_text(kernel_gpu, pair, source):
+    target, block_drafter = pair
+    drafter = {"block": block_drafter, "model": target}.get(source)
+    lookup = PromptLookupSettings(depth=4, min_match_tokens=1) if source == "lookup" else None
+    rig = cuda_rig(target, drafter, lookup=lookup, **SIZES)
+    wanted = answer_alone(rig, speculate=False, cache_salt="alone")
+    found = ask_all(rig, REQUESTS, TOKENS)
+    assert texts_of(found) == texts_of(wanted)
+    assert sum(reader.last.stats.accepted for reader in found) > 0
+
+    # An answer's logprobs are those of scoring it.
+    prompt = list(range(0, 250, 30))
+    scored = rig.answer([*prompt, *wanted[0].ids], prompt_logprobs=2, max_tokens=1)
+    assert logprobs_of(scored)[len(prompt) - 1 :] == logprobs_of(wanted[0])
+
+
+@pytest.mark.expensive
+def test_preemption_and_adaptive_depths_change_no_text(kernel_gpu, pair):
+    wanted = answer_alone(cuda_rig(pair[0], **SIZES))
+    pool_tokens = 52 if IS_INTERPRETED else 1024
+    rig = cuda_rig(*pair, **SIZES, kv_cache_tokens=pool_tokens, adaptive_depth=True, prefix_cache_gib=0.01)
+    readers = [rig.ask(range(n, 250, 30), seed=n, max_tokens=TOKENS, **fields) for n, fields in enumerate(REQUESTS)]
+    rig.turns(2)
+    rig.engine.core.scheduler.suspend(rig.engine.core.scheduler.sequences()[0])
+    rig.finish(*readers, limit=5000)
+    assert texts_of(readers) == texts_of(wanted)
+    assert rig.total("num_preemptions_total") > 0
+
+
+def test_the_repetition_bonus_is_that_of_the_reference(kernel_gpu):
+    random = torch.Generator().manual_seed(0)
+    cache = PagedKVCache([KvShape(1, 1, 16)], 12, 64, None, torch.device("cuda"), torch.bfloat16)
+    draft_ids = torch.tensor([0, 2], device="cuda")
+    texts = torch.randint(3, (12, 40), generator=random)
+    anchor_positions = torch.arange(0, 36, 3)
+    slots, positions = (column[:, None].repeat(1, 2).cuda() for column in (torch.arange(12), anchor_positions))
+    results = []
+    for uses_kernels in True, False:
+        bonus = RepetitionBonus(cache, draft_ids, 3, uses_kernels)
+        for slot, length in enumerate(anchor_positions.tolist()):
+            bonus.add_request(slot, [*texts[slot, :length].tolist(), 0], is_nearly_greedy=slot % 2 == 0)
+        logits = torch.zeros(3, 12, 2, device="cuda")
+        previous = [texts.gather(1, anchor_positions[:, None] + index)[:, 0].cuda() for index in range(3)]
+        forced = [bonus.add(logits[index], slots, positions, previous[index], index) for index in range(3)]
+        results.append((logits.tolist(), torch.stack(forced).tolist()))
+    assert results[0] == results[1]
+    assert {value for rows in results[0][0] for row in rows for value in row} == {0, 1, 3, 4, 10}
+    assert any(1 in row for row in results[0][1])

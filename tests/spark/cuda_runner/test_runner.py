@@ -1,0 +1,195 @@
+"""The CUDA runner on the mock, with the reference operators: it says what the CPU says, and keeps off the host."""
+
+import sys
+from collections import Counter
+
+import pytest
+import torch
+
+from dspark.models.engines.on_cuda.paged_decoder import PagedDecoder
+from dspark.startup.speculative import PromptLookupSettings
+from tests.dspark.parallel.hard_requests import DRY, ODD_THEN_EVEN, PENALTIES, XTC
+from tests.lab.fake_cuda import FakeCuda
+from tests.spark.cuda_runner.rigs import ask_all, cuda_rig, logprobs_of
+from tests.support.rig import build_rig, load_parts
+
+pytestmark = pytest.mark.system
+
+SEEDED = {"temperature": 0.3, "lane": "match"}
+REQUESTS = [
+    {},
+    {"logprobs": 5, "prompt_logprobs": 2},
+    {**PENALTIES, "logprobs": 20},
+    {"grammar": ODD_THEN_EVEN},
+    {**SEEDED, "top_p": 0.9, "top_k": 20, "min_p": 0.01},
+    {**SEEDED, **PENALTIES},
+    {**SEEDED, "grammar": ODD_THEN_EVEN},
+    {"logit_bias": {7: 100.0}, "frequency_penalty": 2.0},
+    {"allowed_token_ids": (200,), "bad_words": ((200, 200, 200),)},
+    {"min_tokens": 6, "logit_bias": {9: 100.0}, "stop_token_ids": (9,)},
+    {"speculate": False},
+    DRY | {"lane": "match"},
+    XTC | {"lane": "match"},
+]
+
+
+@pytest.fixture(autouse=True)
+def gpu():
+    with FakeCuda() as device:
+        yield device
+
+
+@pytest.fixture(scope="module")
+def parts(packed_pair):
+    return load_parts(packed_pair.target, packed_pair.drafter)
+
+
+@pytest.fixture(params=["block", "model", "lookup", "none"])
+def drafting(request, packed_pair, sibling_pair):
+    """The arguments of `cuda_rig` for each source of drafts."""
+    drafter = {"block": packed_pair.drafter, "model": sibling_pair.drafter}.get(request.param)
+    lookup = PromptLookupSettings(depth=6) if request.param == "lookup" else None
+    return {"target": packed_pair.target, "drafter": drafter, "lookup": lookup}
+
+
+def outcome_of(reader):
+    scores = [(score.token_id, score.rank, list(dict(score.top))) for score in logprobs_of(reader)]
+    return reader.ids, reader.finish, reader.last.error, reader.last.refused, scores
+
+
+def count_accepted(readers):
+    return sum(reader.last.stats.accepted for reader in readers)
+
+
+def test_every_kind_of_request_gets_the_answer_of_the_cpu(parts, drafting):
+    wanted = ask_all(build_rig(parts, deadline_ms=600_000), REQUESTS, 20, speculate=False)
+    found = ask_all(cuda_rig(**drafting), REQUESTS, 20)
+    assert list(map(outcome_of, found)) == list(map(outcome_of, wanted))
+    for found_reader, wanted_reader in zip(found, wanted, strict=True):
+        values = ([score.logprob for score in logprobs_of(reader)] for reader in (found_reader, wanted_reader))
+        assert next(values) == pytest.approx(next(values), abs=1e-4)
+    assert (count_accepted(found) > 0) == bool(drafting["drafter"] or drafting["lookup"])
+
+
+def test_a_block_drafter_drafts_as_its_worker_does(parts, packed_pair):
+    wanted = ask_all(build_rig(parts, deadline_ms=600_000), [{}] * 4, 40)
+    found = ask_all(cuda_rig(packed_pair.target, packed_pair.drafter), [{}] * 4, 40)
+    assert [reader.last.stats for reader in found] == [reader.last.stats for reader in wanted]
+
+
+def test_a_model_that_drafts_for_itself_is_always_right(packed_pair):
+    """That needs all its KV entries: of prompts in chunks, of prefix hits, and of tokens that it has not drafted."""
+    rig = cuda_rig(packed_pair.target, packed_pair.target)
+    prompt = list(range(100))
+    undrafted = rig.answer(prompt, speculate=False, max_tokens=40)
+    readers = [rig.ask([*prompt, *undrafted.ids, n], temperature=n) for n in (0, 1)]
+    rig.finish(*readers)
+    assert all(reader.last.cached_tokens > len(prompt) for reader in readers)
+    assert all(0 < reader.last.stats.accepted == reader.last.stats.verified for reader in readers)
+
+
+@pytest.mark.parametrize("method", ["block", "standard"])
+@pytest.mark.parametrize("fields", [{}, {"top_n_sigma": 100.0}], ids=["device", "host"])
+def test_sampled_drafts_keep_the_distribution(packed_pair, sibling_pair, method, fields):
+    rig = cuda_rig(packed_pair.target, sibling_pair.drafter, slots=64, fields={"rejection_sample_method": method})
+    request = {"temperature": 0.1, "max_tokens": 3, "allowed_token_ids": (10, 11), **fields}
+    counts = []
+    for speculate in True, False:
+        readers = [
+            rig.ask([1, 2, 3], seed=seed + 1000 * speculate, speculate=speculate, **request) for seed in range(192)
+        ]
+        rig.finish(*readers)
+        counts.append(Counter(reader.ids[1] for reader in readers))
+        assert speculate == any(reader.last.stats.verified for reader in readers)
+    assert abs(counts[0][10] - counts[1][10]) < 35  # 3.5 standard deviations
+
+
+def test_a_prefix_hit_shares_pages_and_preemption_changes_no_text(drafting):
+    sizes = {"max_context": 1024, "max_num_batched_tokens": 256}
+    prompts = [[*(n % 250 for n in range(600)), last] for last in range(4)]
+    alone = cuda_rig(**drafting, **sizes, enable_prefix_caching=False)
+    wanted = [alone.answer(prompt, max_tokens=90).ids for prompt in prompts]
+    rig = cuda_rig(**drafting, **sizes, kv_cache_tokens=1024, prefix_cache_gib=0.01)
+    readers = [rig.ask(prompt, max_tokens=90) for prompt in prompts]
+    while not all(reader.ids for reader in readers):
+        rig.turns(1)
+    assert len(rig.engine.core.scheduler.running) == 4  # unshared, one alone would fit
+    rig.finish(*readers)
+    assert [reader.ids for reader in readers] == wanted
+    assert rig.total("num_preemptions_total") > 0
+
+
+def test_drafts_are_cut_to_the_rows_that_a_step_can_sample(packed_pair):
+    rig = cuda_rig(packed_pair.target, packed_pair.drafter, slots=130, max_num_batched_tokens=1024)
+    readers = [rig.ask([n, 1], max_tokens=8) for n in range(130)]
+    rig.finish(*readers)
+    assert {reader.finish for reader in readers} == {"length"}
+    assert {reader.last.stats.per_step_verified[0] for reader in readers} == {2}
+
+
+def test_suppressed_tokens_never_come(packed_pair):
+    likeliest = cuda_rig(packed_pair.target).answer([1, 2, 3]).ids
+    rig = cuda_rig(packed_pair.target, packed_pair.drafter, suppressed=likeliest)
+    assert set(rig.answer([1, 2, 3]).ids).isdisjoint(likeliest)
+
+
+def test_lack_of_vram_ends_only_the_largest_request(packed_pair, monkeypatch):
+    rig = cuda_rig(packed_pair.target, packed_pair.drafter)
+    wanted = rig.answer([1, 2, 3]).ids
+    run = PagedDecoder.run
+
+    def run_only_small_passes(decoder, cache, tokens, *others):
+        if len(tokens.ids) > 16:
+            raise torch.OutOfMemoryError("CUDA out of memory")
+        return run(decoder, cache, tokens, *others)
+
+    monkeypatch.setattr(PagedDecoder, "run", run_only_small_passes)
+    small = rig.ask([1, 2, 3])
+    rig.turns(2)
+    large = rig.ask(range(100, 150))
+    rig.finish(small, large)
+    assert small.ids == wanted
+    assert "ran out of memory" in large.last.error
+
+
+def count_python_calls(function):
+    """Count the calls of dspark's Python functions, apart from those that compute on the device or stand in for it."""
+    calls = 0
+    depth_on_device = 0
+
+    def count(frame, event, argument):
+        nonlocal calls, depth_on_device
+        is_mock = "/tests/lab/fake_" in frame.f_code.co_filename
+        if event == "call" and (depth_on_device or is_mock):
+            depth_on_device += 1
+        elif event == "return" and depth_on_device:
+            depth_on_device -= 1
+        elif event in ("call", "c_call") and not depth_on_device:
+            calls += 1
+
+    sys.setprofile(count)
+    try:
+        function()
+    finally:
+        sys.setprofile(None)
+    return calls
+
+
+@pytest.mark.parametrize("temperature", [0.0, 1.0])
+@pytest.mark.parametrize("requests", [1, 16])
+def test_a_round_stays_on_the_device(gpu, drafting, requests, temperature):
+    rig = cuda_rig(**drafting, depth=4, slots=16)
+    for first in range(requests):
+        rig.ask([first, 1, 2], temperature=temperature, seed=first, max_tokens=200)
+    rounds = []
+    while len(rounds) < 3:
+        gpu.reset()
+        calls = count_python_calls(lambda: rig.turns(1))
+        if rig.engine.core.current_step.is_timed and not rig.engine.core.current_step.batch.prefilling:
+            rounds.append((gpu.counts, calls))
+    for counts, calls in rounds:
+        print(f"\n{requests} requests at temperature {temperature}: {counts}, {calls} calls")
+        assert counts.launches <= 10
+        assert (counts.blocking, counts.pinned_allocations) == (1, 0)
+        assert counts.bytes_down <= 256 * requests
+        assert calls <= 3000
