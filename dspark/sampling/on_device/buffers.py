@@ -35,7 +35,8 @@ class Scratch(Struct, frozen=True):
         block_tickets: the sum of each block's tickets, without the leftover.
         bin_masses, bin_sizes: the histogram for top-k and top-p.
         bin_keys: the keys in the bin that is being cut, in no order.
-        group_peaks: by slot, the largest key in each group of the drafter's logits.
+        group_peaks: by slot, how far the largest key in each group of the drafter's logits is above
+            `BELOW_ALL_KEYS`. It is zero between calls.
     """
 
     edited_logits: Tensor

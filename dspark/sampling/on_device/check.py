@@ -17,6 +17,8 @@ from dspark_proto import Lane
 
 _VOCAB_SIZE = 2 * BLOCK_SIZE + 77
 _DEPTH = 2
+_SEED = 19
+"""With this seed, the standard and the block rule give different verdicts, among them bonuses and corrections."""
 _LOGPROB_TOLERANCE = 1e-4
 _EDITS = LogitEdits({3: 9.0}, 0.5, 0.25, 1.5, min_tokens=2, ending_ids=(5,), bad_words=((7,), (3, 9)))
 _REQUESTS = (
@@ -38,9 +40,9 @@ class _Results(Struct, frozen=True):
 def check_kernels(device: torch.device | str) -> str | None:
     """Return how the kernels differ from the reference on a few rows, or None if they agree."""
     methods: tuple[Literal["standard", "block"], ...] = "standard", "block"
-    for seed, method in enumerate(methods):
-        found = _run_round(device, method, seed, uses_kernels=True)
-        wanted = _run_round(device, method, seed, uses_kernels=False)
+    for method in methods:
+        found = _run_round(device, method, uses_kernels=True)
+        wanted = _run_round(device, method, uses_kernels=False)
         for name in "drafts", "verdicts", "ranked_ids":
             if getattr(found, name) != getattr(wanted, name):
                 return f"the sampler's kernels give the {name} {getattr(found, name)}, not {getattr(wanted, name)}"
@@ -49,28 +51,28 @@ def check_kernels(device: torch.device | str) -> str | None:
     return None
 
 
-def _run_round(
-    device: torch.device | str, method: Literal["standard", "block"], seed: int, *, uses_kernels: bool
-) -> _Results:
+def _run_round(device: torch.device | str, method: Literal["standard", "block"], *, uses_kernels: bool) -> _Results:
     count = len(_REQUESTS)
     row_count = count * (1 + _DEPTH)
     sampler = DeviceSampler(count, _VOCAB_SIZE, row_count, _DEPTH, device, method=method, uses_kernels=uses_kernels)
     states = [first_state(edits, (3, 4), _VOCAB_SIZE) for _, _, edits in _REQUESTS]
     for slot, (policy, lane, _) in enumerate(_REQUESTS):
-        sampler.set_request(slot, policy, lane, seed - slot, policy.temperature, states[slot])
+        sampler.set_request(slot, policy, lane, _SEED - slot, policy.temperature, states[slot])
     slots = np.arange(count)
     ones = np.ones(count, np.int64)
     first_rows = slots * (1 + _DEPTH)
     described = sampler.describe(slots, ones, 10 + slots, _DEPTH * ones, first_rows, 0 * ones, ones == 0, count)
     records = torch.tensor(described, device=device)
 
-    generator = np.random.RandomState(seed)  # unlike that of `Generator`, its stream is the same in every release
+    generator = np.random.RandomState(_SEED)  # unlike that of `Generator`, its stream is the same in every release
     logits = 3 * generator.standard_normal((count, 1 + _DEPTH, _VOCAB_SIZE))
     draft_logits = torch.tensor(logits + 1.5 * generator.standard_normal(logits.shape), device=device).float()
     drafts = [sampler.draw_drafts(draft_logits[:, index], None, records, index) for index in range(_DEPTH)]
     row_tokens = torch.stack([torch.zeros_like(drafts[0]), *drafts], dim=1)
     drafts_by_slot = row_tokens[:, 1:].tolist()
-    sampler.set_masks([(first_rows[slot], state, drafts_by_slot[slot]) for slot, state in enumerate(states) if state])
+    sampler.set_masks(
+        [(int(first_rows[slot]), state, drafts_by_slot[slot]) for slot, state in enumerate(states) if state]
+    )
 
     rows = torch.tensor(logits.reshape(row_count, _VOCAB_SIZE), device=device).float()
     sampler.verify(rows, row_tokens.flatten(), torch.tensor(slots.repeat(1 + _DEPTH), device=device), records)

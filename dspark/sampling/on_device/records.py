@@ -66,8 +66,9 @@ class Edits(IntFlag):
     """What the device must read to edit a request's logits."""
 
     TOKEN_STATES = 1
-    PENALTIES = 2
-    MASK = 4
+    BIAS = 2
+    PENALTIES = 4
+    MASK = 8
 
 
 class Status(IntEnum):
@@ -112,6 +113,8 @@ def make_record(rule: Rule, seed: int, policy: SamplingPolicy, draft_temperature
 def add_edits(record: Int64s, edits: LogitEdits, *, is_masked: bool) -> None:
     """Write a request's edits into its record."""
     flags = Edits.TOKEN_STATES
+    if edits.logit_bias:
+        flags |= Edits.BIAS
     if edits.penalises:
         flags |= Edits.PENALTIES
     if is_masked:

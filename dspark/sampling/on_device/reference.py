@@ -109,7 +109,7 @@ class Reference:
             self._tables.proposal_counts[int(record[Word.SLOT]), index].copy_(torch.from_numpy(counts))
         return torch.tensor(tokens, dtype=torch.int64, device=logits.device)
 
-    @wrap_torch_function(lambda self, logits, *others, out: (logits,))
+    @wrap_torch_function(lambda self, logits, row_tokens, row_requests, records, *, out: (logits,))
     def verify(self, logits: Tensor, row_tokens: Tensor, row_requests: Tensor, records: Tensor, *, out: Tensor) -> None:
         tokens = row_tokens.tolist()
         for request, record in enumerate(records.tolist()):

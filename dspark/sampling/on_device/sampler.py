@@ -44,7 +44,7 @@ class SamplerPath(Enum):
     """How much of a request's sampling the host must do."""
 
     DEVICE = auto()
-    """None of it."""
+    """The device does all of it."""
     MASKED = auto()
     """The host must see the drafts, and call `set_masks`: for a grammar, multi-token bad words or a token ban."""
     HOST = auto()
@@ -208,7 +208,8 @@ class DeviceSampler:
         for first_row, state, drafts in requests:
             end = start + 1 + len(drafts)
             numbered_masks[start:end, 0] = range(first_row, first_row + 1 + len(drafts))
-            if (error := edit_tables.write_masks(numbered_masks[start:end, 1:], state, drafts)) is not None:
+            error = edit_tables.write_masks(numbered_masks[start:end, 1:], state, drafts)
+            if error is not None:
                 errors[first_row] = error
             start = end
         uploaded = self._upload(numbered_masks)

@@ -26,8 +26,7 @@ from dspark.sampling.on_device.kernels.layout import (
 )
 from dspark.sampling.philox import Domain
 
-GROUPS_PER_PROGRAM = tl.constexpr(16)
-_MEMBERS_PER_TILE = tl.constexpr(128)
+MEMBERS_PER_TILE = tl.constexpr(8)
 _MAX_LOGIT = tl.constexpr(reference.MAX_DRAFT_LOGIT)
 _WEIGHT_SCALE = tl.constexpr(reference.DRAFT_WEIGHT_SCALE)
 _PROPOSAL = constant(Domain.PROPOSAL)
@@ -35,21 +34,20 @@ _PROPOSAL = constant(Domain.PROPOSAL)
 
 @kernel
 def find_group_peaks(logits, row_stride, column_count, records, index, group_peaks):
-    """Store the largest key in each of a few groups of one request's logits."""
+    """Raise the peaks of one request's groups to the keys in one tile of its logits."""
     request = tl.program_id(1).to(tl.int64)
     record = records + request * RECORD_WORDS
     if index >= tl.load(record + DEPTH):
         return
-    groups = tl.program_id(0) * GROUPS_PER_PROGRAM + tl.arange(0, GROUPS_PER_PROGRAM)
-    tile = tl.arange(0, _MEMBERS_PER_TILE)[:, None] * SUPPORT_SIZE + groups[None, :]
-    peak_keys = tl.full((_MEMBERS_PER_TILE, GROUPS_PER_PROGRAM), BELOW_ALL_KEYS, tl.int64)
-    for start in range(0, column_count, _MEMBERS_PER_TILE * SUPPORT_SIZE):
-        columns = start + tile
-        exists = columns < column_count
-        values = tl.load(logits + request * row_stride + columns, exists, other=0.0).to(tl.float32)
-        values = tl.where(values > -_MAX_LOGIT, tl.minimum(values, _MAX_LOGIT), -_MAX_LOGIT)  # NaN fails the test
-        peak_keys = tl.where(exists, tl.maximum(peak_keys, make_keys(values, columns)), peak_keys)
-    tl.store(group_peaks + tl.load(record + SLOT) * SUPPORT_SIZE + groups, tl.max(peak_keys, 0))
+    groups = tl.arange(0, SUPPORT_SIZE)
+    members = tl.program_id(0) * MEMBERS_PER_TILE + tl.arange(0, MEMBERS_PER_TILE)
+    columns = members[:, None] * SUPPORT_SIZE + groups[None, :]
+    exists = columns < column_count
+    values = tl.load(logits + request * row_stride + columns, exists, other=0.0).to(tl.float32)
+    values = tl.where(values > -_MAX_LOGIT, tl.minimum(values, _MAX_LOGIT), -_MAX_LOGIT)  # NaN fails the test
+    peak_keys = tl.max(tl.where(exists, make_keys(values, columns), BELOW_ALL_KEYS), 0)
+    peaks = group_peaks + tl.load(record + SLOT) * SUPPORT_SIZE + groups
+    tl.atomic_max(peaks, peak_keys - BELOW_ALL_KEYS, sem="relaxed")
 
 
 @kernel
@@ -57,7 +55,7 @@ def draw_from_groups(
     group_peaks, draft_ids, has_draft_ids, records, index, forced_tokens, has_forced_tokens, proposal_ids,
     proposal_counts, max_depth, tokens,
 ):  # fmt: skip
-    """Store one request's q, and the token that it draws from it."""
+    """Store one request's q, and the token that it draws from it. Clear its peaks for the next draft."""
     request = tl.program_id(0)
     record = records + request * RECORD_WORDS
     if index >= tl.load(record + DEPTH):
@@ -65,7 +63,10 @@ def draw_from_groups(
         return
     slot = tl.load(record + SLOT)
     groups = tl.arange(0, SUPPORT_SIZE)
-    keys = tl.load(group_peaks + slot * SUPPORT_SIZE + groups)
+    peaks = group_peaks + slot * SUPPORT_SIZE + groups
+    keys = tl.load(peaks) + BELOW_ALL_KEYS
+    tl.debug_barrier()  # a peak may be read by another thread than the one that clears it
+    tl.store(peaks, 0)
     exists = keys > BELOW_ALL_KEYS
     ids = tl.where(exists, unpack_ids(keys), 0)
     if has_draft_ids != 0:

@@ -12,6 +12,9 @@ Invariants:
 - Tickets are never stored. Every kernel computes them with these functions, in which no multiplication is followed by
   an addition that a compiler could fuse with it.
 - With at most 2**20 tokens, a mass fits an int64, and the leftover is smaller than the likeliest token's tickets.
+- The tickets are within 4e-6 of the survivors' softmax, in total variation. Three roundings of the exponent change a
+  likelihood l by the factor 1 +- 3 |ln l| 2**-24, and the mean of |ln l| is at most ln 2**20, which is below 14. The
+  exponential function, the normalisation and the leftover add less than 20 * 2**-24.
 """
 
 import triton

@@ -19,6 +19,8 @@ from dspark.sampling.on_device.kernels import drafts, logprobs, scanning, trunca
 
 OPTIONS = {"enable_fp_fusion": False, "num_warps": 4, "num_stages": 1}
 """The launch options. Without fused multiply-adds, the penalties have the CPU's bits."""
+SCAN_OPTIONS = OPTIONS | {"maxnreg": 64}
+"""The options of `scan_blocks`, which needs many programs on a multiprocessor to hide the latency of memory."""
 
 
 class Kernels:
@@ -40,9 +42,9 @@ class Kernels:
         records = records.contiguous()
         tokens = records.new_empty(len(records))
         group_peaks = self.scratch.group_peaks
-        programs_per_request = sizes.SUPPORT_SIZE // drafts.GROUPS_PER_PROGRAM.value
+        tile_count = -(-logits.shape[1] // (sizes.SUPPORT_SIZE * drafts.MEMBERS_PER_TILE.value))
         with torch.cuda.device(self._device):
-            drafts.find_group_peaks[programs_per_request, len(records)](
+            drafts.find_group_peaks[tile_count, len(records)](
                 *_describe_rows(logits), records, index, group_peaks, **OPTIONS
             )
             drafts.draw_from_groups[(len(records),)](
@@ -52,7 +54,7 @@ class Kernels:
             )  # fmt: skip
         return tokens
 
-    @wrap_torch_function(lambda self, logits, *others, out: (logits,))
+    @wrap_torch_function(lambda self, logits, row_tokens, row_requests, records, *, out: (logits,))
     def verify(self, logits: Tensor, row_tokens: Tensor, row_requests: Tensor, records: Tensor, *, out: Tensor) -> None:
         tables = self._tables
         scratch = self.scratch
@@ -69,7 +71,7 @@ class Kernels:
         with torch.cuda.device(self._device):
             scanning.scan_blocks[per_block](
                 *batch, tables.token_states, tables.bias_values, tables.banned_bits, scratch.edited_logits, *peaks,
-                **OPTIONS,
+                **SCAN_OPTIONS,
             )  # fmt: skip
             scanning.start_rows[per_row](
                 *batch, *proposals, scratch.edited_logits, *peaks, scratch.row_states, *histogram, **OPTIONS

@@ -65,6 +65,9 @@ from dspark.sampling.on_device.kernels.layout import (
 from dspark.sampling.on_device.kernels.truncation import compute_bins
 from dspark.sampling.on_device.records import Edits
 
+_EDIT_TILE = tl.constexpr(512)
+"""Editing a whole block at once would take so many registers that it would also slow the rows without edits."""
+_HAS_BIAS = constant(Edits.BIAS)
 _HAS_PENALTIES = constant(Edits.PENALTIES)
 _HAS_MASK = constant(Edits.MASK)
 _BIAS_VALUE_COUNT = tl.constexpr(sizes.BIAS_VALUE_COUNT)
@@ -91,31 +94,42 @@ def scan_blocks(
     if tl.load(record + RULE) == RULE_NONE:
         return
     ids = block * BLOCK_SIZE + tl.arange(0, BLOCK_SIZE)
-    exists = ids < vocab_size
-    values = tl.load(logits + row * row_stride + ids, exists, other=-INFINITY)
-    peak_key = find_peak_key(values, ids)
+    source = logits + row * row_stride
+    peak_key = find_peak_key(tl.load(source + ids, ids < vocab_size, other=-INFINITY), ids)
     block_index = row * tl.num_programs(0) + block
     tl.store(block_raw_peaks + block_index, peak_key)
-    edits = tl.load(record + EDITS)
-    if edits != 0:
-        slot = tl.load(record + SLOT)
-        first_row = tl.load(record + FIRST_ROW)
-        states = tl.load(token_states + slot * vocab_size + ids, exists, other=0)
-        bias_indices = states & _BIAS_INDEX_BITS
-        if tl.max(bias_indices, 0) > 0:  # FP64 is slow on most GPUs
-            biases = tl.load(bias_values + slot * _BIAS_VALUE_COUNT + bias_indices)
-            values = (values.to(tl.float64) + biases).to(tl.float32)
-        if (edits & _HAS_PENALTIES) != 0:
-            values = _penalise(values, ids, states, record, row_tokens + first_row + 1, row - first_row)
-        is_too_early = tl.load(record + GENERATED_COUNT) + row - first_row < tl.load(record + MIN_TOKENS)
-        is_banned = ((states & _IS_BANNED) != 0) | (((states & _IS_ENDING) != 0) & is_too_early)
-        if (edits & _HAS_MASK) != 0:
-            words = tl.load(banned_bits + row * ((vocab_size + 63) // 64) + ids // 64, exists, other=0)
-            is_banned = is_banned | (((words >> (ids % 64).to(tl.int64)) & 1) != 0)
-        values = tl.where(is_banned, -INFINITY, values)
-        tl.store(edited_logits + row * vocab_size + ids, values, exists)
-        peak_key = find_peak_key(values, ids)
+    if tl.load(record + EDITS) != 0:
+        peak_key = tl.full((), BELOW_ALL_KEYS, tl.int64)
+        for start in range(block * BLOCK_SIZE, tl.minimum((block + 1) * BLOCK_SIZE, vocab_size), _EDIT_TILE):
+            tile_ids = start + tl.arange(0, _EDIT_TILE)
+            values = _edit(
+                source, vocab_size, tile_ids, row, row_tokens, record, token_states, bias_values, banned_bits
+            )
+            tl.store(edited_logits + row * vocab_size + tile_ids, values, tile_ids < vocab_size)
+            peak_key = tl.maximum(peak_key, find_peak_key(values, tile_ids))
     tl.store(block_peaks + block_index, peak_key)
+
+
+@triton.jit
+def _edit(source, vocab_size, ids, row, row_tokens, record, token_states, bias_values, banned_bits):
+    """Return the logits of these ids after the bias, the penalties and the bans."""
+    exists = ids < vocab_size
+    edits = tl.load(record + EDITS)
+    slot = tl.load(record + SLOT)
+    first_row = tl.load(record + FIRST_ROW)
+    values = tl.load(source + ids, exists, other=-INFINITY)
+    states = tl.load(token_states + slot * vocab_size + ids, exists, other=0)
+    if (edits & _HAS_BIAS) != 0:
+        biases = tl.load(bias_values + slot * _BIAS_VALUE_COUNT + (states & _BIAS_INDEX_BITS))
+        values = (values.to(tl.float64) + biases).to(tl.float32)
+    if (edits & _HAS_PENALTIES) != 0:
+        values = _penalise(values, ids, states, record, row_tokens + first_row + 1, row - first_row)
+    is_too_early = tl.load(record + GENERATED_COUNT) + row - first_row < tl.load(record + MIN_TOKENS)
+    is_banned = (states & tl.where(is_too_early, _IS_BANNED | _IS_ENDING, _IS_BANNED)) != 0
+    if (edits & _HAS_MASK) != 0:
+        words = tl.load(banned_bits + row * ((vocab_size + 63) // 64) + ids // 64, exists, other=0)
+        is_banned = is_banned | (((words >> (ids % 64).to(tl.int64)) & 1) != 0)
+    return tl.where(is_banned, -INFINITY, values)
 
 
 @triton.jit
