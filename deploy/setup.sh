@@ -95,9 +95,17 @@ install_torch() {
     install "$torch"
 }
 
+# Triton compiles the GPU's kernels, and needs tools that pip cannot bring.
+check_triton_needs() {
+    if nvidia-smi -L >/dev/null 2>&1 && has torch; then
+        "$venv/bin/python" -m dspark.process.installation.triton_needs || true
+    fi
+}
+
 if [ "$extras" = torch ]; then
     has torch || install_torch
     install --quiet "$torch"
+    check_triton_needs
     exit
 fi
 # This build stays on this machine, so it leaves out code that cannot run here. Elsewhere it would still run with AVX2.
@@ -149,4 +157,5 @@ fi
 wait "$building"
 trap - EXIT
 [ "$(uname -s)" != Darwin ] || "$venv/bin/python" deploy/import_stubs.py
+check_triton_needs
 echo "setup: done; to have dspark on your PATH, run: . $venv/bin/activate"

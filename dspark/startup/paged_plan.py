@@ -212,7 +212,7 @@ def _rank(layout: _PagedLayout) -> tuple[float, ...]:
 
 
 def _reserve_prefix_cache(layout: _PagedLayout) -> _PagedLayout:
-    """On unified memory, keep an eighth of what is spare for the prefix cache's RAM tier, before the pool takes it."""
+    """Keep an eighth of the spare unified memory for the prefix cache's RAM tier, before the pool takes it."""
     request = layout.base.request
     is_planned = request.prefix_cache_gib is AUTO and request.kv_cache_tokens is AUTO
     if not (layout.is_unified and is_planned):

@@ -168,7 +168,7 @@ class MemoryPlan(Struct, frozen=True, kw_only=True):
     def __str__(self) -> str:
         requests = f"up to {self.shape.slots} requests at once" if self.shape.slots > 1 else "1 request at a time"
         if self.pool_bytes:
-            requests += f", in a KV cache of {self.shape.kv_cache_tokens:,} tokens ({self.pool_bytes / GIB:.1f} GiB)"
+            requests += f", in a KV cache of {self.shape.kv_cache_tokens:,} tokens ({self.pool_bytes / GIB:.2f} GiB)"
         elif self.shape.slots > 1 and self.shape.is_pool_shared:
             requests += f", which share a KV cache of {self.shape.kv_cache_tokens:,} tokens"
         parts = [str(self.context), requests]

@@ -68,3 +68,12 @@ def list_torch_checks(device: str) -> list[DoctorCheck]:
         DoctorCheck(title, f"dspark.app.doctor.device_check:{name}", {"device": device})
         for title, name in functions.items()
     ]
+
+
+def list_cuda_checks(device: str) -> list[DoctorCheck]:
+    """Return the checks of the engine `cuda`. They too use tiny random models."""
+    functions = {"kernels of the engine cuda": "check_kernels", "rounds of the engine cuda": "check_served_pair"}
+    return [
+        DoctorCheck(title, f"dspark.app.doctor.cuda_check:{name}", {"device": device}, limit_s=300)
+        for title, name in functions.items()
+    ]

@@ -217,13 +217,17 @@ def _check_device(report: MachineDiagnosis, device: str) -> None:
         report.fail(str(error))
         return
     print(f"checking --device {device} against the CPU ...", file=sys.stderr, flush=True)
-    for check in checks.list_torch_checks(device):
+    kernel_check, round_check = checks.list_cuda_checks(device)
+    for check in (*checks.list_torch_checks(device), kernel_check, round_check):
         name = check.title
         outcome = _run_check(check)
         if outcome.verdict is checks.DoctorVerdict.PASSED:
             report.device[name] = outcome.summary
-        else:
-            report.device[name] = f"FAILED: {outcome.summary}"
+            continue
+        report.device[name] = f"{outcome.verdict}: {outcome.summary}"
+        if check is kernel_check:  # a server makes the same check, and then falls back
+            report.findings.append(f"--device {device} serves more slowly, on plain torch, because {outcome.summary}")
+        elif outcome.verdict is not checks.DoctorVerdict.NOT_CHECKED:
             report.fail(f"--device {device} fails the check of {name}: do not serve on it, and report this")
 
 

@@ -14,7 +14,7 @@ from dspark.app.installing import staging
 from dspark.app.installing.staging import AttemptFailedError, StagedAddon, say
 from dspark.errors import UserError
 from dspark.process.hardware import nvidia
-from dspark.process.installation import addons, packages
+from dspark.process.installation import addons, packages, triton_needs
 
 INDEX = "https://download.pytorch.org/whl"
 MIRROR_VARIABLE = "TORCH_INDEX"
@@ -30,8 +30,13 @@ def install(
     on_gpu = backend_name == "cuda" if backend_name else bool(nvidia.list_gpus())
     index = choose_index(on_gpu, cuda_version)
     has_options = backend_name or cuda_version
-    if not has_options and packages.has("torch") and staging.is_working("torch", on_gpu=on_gpu):
-        return
+    if has_options or not (packages.has("torch") and staging.is_working("torch", on_gpu=on_gpu)):
+        _install_addon(index, on_gpu, check)
+    if on_gpu:
+        triton_needs.warn_if_missing()
+
+
+def _install_addon(index: str | None, on_gpu: bool, check: bool) -> None:
     if _is_in_environment():  # other programs may depend on exactly that build, so dspark does not replace it
         raise UserError(f"this environment has a torch of its own, which takes precedence: {_advise_replacing(index)}")
     say(f"downloading torch for {'CUDA (about 3 GB)' if on_gpu else 'the CPU (about 200 MB)'}")

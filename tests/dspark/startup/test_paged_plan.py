@@ -44,7 +44,7 @@ def test_the_pool_takes_the_share_of_the_card_as_far_as_it_is_free(options, used
     assert used_gib - 0.01 < gpu_gib(plan) <= used_gib
     assert (plan.fits, plan.shape.max_context, plan.shape.slots) == (True, 131072, 256)
     assert plan.pool_bytes == (plan.shape.kv_cache_tokens + 256 + 256 * 160) * TARGET.position_bytes
-    assert f"in a KV cache of {plan.shape.kv_cache_tokens:,} tokens ({plan.pool_bytes / GIB:.1f} GiB)" in str(plan)
+    assert f"in a KV cache of {plan.shape.kv_cache_tokens:,} tokens ({plan.pool_bytes / GIB:.2f} GiB)" in str(plan)
 
 
 def test_the_pool_is_no_larger_than_the_slots_can_fill_or_the_user_asks():

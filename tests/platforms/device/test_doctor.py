@@ -1,13 +1,17 @@
 """`dspark doctor --device cuda` passes a device that computes what the CPU does, and names one that does not."""
 
+from functools import partial
+
 import pytest
 import torch
 
-from dspark.app.doctor import check_process, device_check
+from dspark.app.doctor import check_process, cuda_check, device_check, model_doctor, planning
 from dspark.app.doctor import machine as doctor
 from dspark.drafters.blocks.on_torch.drafter import DrafterNetwork
+from dspark.models.engines.on_cuda.target import PagedTarget
 from dspark.models.engines.on_torch.batched_attention import BatchedAttention
 from dspark.sampling import device_rows
+from dspark.startup.settings import ModelOptions
 
 pytestmark = pytest.mark.system
 
@@ -68,3 +72,37 @@ def test_a_product_that_is_slightly_off_fails_the_rounds(gpu, tiny_pair, monkeyp
     monkeypatch.setattr(DrafterNetwork, "condition_on_previous", condition_on_previous)
     with pytest.raises(device_check.MismatchError, match="the CPU's"):
         device_check.compare_drafts(tiny_pair.target, tiny_pair.drafter, "cuda")
+
+
+@pytest.mark.parametrize(
+    ("fault", "missing", "seen"),
+    [
+        (None, None, "they match the reference"),
+        ("the logits are wrong", None, "FAILED: the logits are wrong"),
+        ("Triton does not run here", "Triton needs a C compiler", "not checked: Triton needs a C compiler"),
+    ],
+)
+def test_kernels_that_cannot_be_used_are_a_finding_but_the_gpu_serves(gpu, findings, monkeypatch, fault, missing, seen):
+    monkeypatch.setattr(doctor.checks, "list_torch_checks", lambda device: [])
+    monkeypatch.setattr(cuda_check, "check_served_pair", lambda device: "passed")
+    monkeypatch.setattr(cuda_check, "find_kernel_fault", lambda device: fault)
+    monkeypatch.setattr(cuda_check.triton_needs, "describe_missing", lambda: missing)
+    report = findings()
+    assert report.usable
+    assert report.choices["engines_in_order"][:2] == ["cuda", "torch"]
+    assert report.device["kernels of the engine cuda"].startswith(seen)
+    assert any("on plain torch" in finding for finding in report.findings) == bool(fault)
+
+
+def test_the_doctor_names_the_engine_of_a_model_and_plans_for_it(gpu, tiny_pair, monkeypatch):
+    monkeypatch.setattr(doctor.cores, "prepare", lambda placement: None)
+    assert model_doctor.examine(str(tiny_pair.target), "cuda", "auto").choices["engine"] == "cuda"
+    facts = planning.examine(ModelOptions(str(tiny_pair.target)), "16G", "8G").facts
+    assert (facts["engine"], facts["slots"], facts["tokens of all slots"]) == ("cuda", 256, 256 * 512)
+
+
+@pytest.mark.expensive
+def test_a_tiny_pair_is_served_with_the_same_texts_with_and_without_drafts(gpu, monkeypatch):
+    """The mock has no kernels. In fp32, the reference's rounding is too small to change these texts."""
+    monkeypatch.setattr(PagedTarget, "load", partial(PagedTarget.load, dtype=torch.float32))
+    assert cuda_check.check_served_pair("cuda").startswith("greedy and seeded texts are the same")
