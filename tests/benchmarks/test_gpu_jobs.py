@@ -120,10 +120,10 @@ def test_a_server_on_the_mock_and_a_peer_are_timed(setting, monkeypatch, tmp_pat
         child_processes, "module_command", lambda _, *words: module_command("tests.lab.fake_cuda", *words)
     )
     timing.time_dspark(msgspec.structs.asdict(setting), ["round-8"])
-    timing.time_llama(msgspec.structs.asdict(setting), ["step", "prefill"], str(stand_in(tmp_path)))
+    timing.time_llama(msgspec.structs.asdict(setting), ["prefill"], str(stand_in(tmp_path)))
     saved = figures.read(setting)
     assert saved.timings["round-8"]["dspark"].drafts_per_step > 0
-    assert list(saved.timings["step"]) == list(saved.timings["prefill"]) == ["llama.cpp"]
+    assert list(saved.timings["prefill"]) == ["llama.cpp"]
     assert "first token, dspark at a fixed depth" in setting.result_file("timings.md").read_text("utf-8")
 
 

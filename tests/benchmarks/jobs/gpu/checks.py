@@ -11,13 +11,20 @@ from pathlib import Path
 import pytest
 
 from dspark.app.doctor.check_process import run_check
-from dspark.app.doctor.checks import CannotCheckError, DoctorCheck, DoctorVerdict, MismatchError, list_torch_checks
+from dspark.app.doctor.checks import (
+    CannotCheckError,
+    DoctorCheck,
+    DoctorVerdict,
+    MismatchError,
+    list_cuda_checks,
+    list_torch_checks,
+)
 from tests.benchmarks.jobs.gpu.setting import TESTS_LOG, Fields, GpuSetting
 
 _ROOT = Path(__file__).resolve().parents[4]
 _MAX_TEST_PROCESSES = 8
 _USES_MARKER = re.compile(r"mark\.gpu\b")
-DOCTOR_LIMIT_S = 90.0
+DOCTOR_LIMIT_S = 120.0
 
 
 def list_gpu_test_files() -> list[str]:
@@ -54,7 +61,7 @@ def run_doctor(fields: Fields) -> str:
         setting.log(f"doctor, {check.title}: {outcome.verdict}: {outcome.summary}\n{outcome.details}".strip())
         return outcome.verdict
 
-    checks = list_torch_checks(setting.device)
+    checks = [*list_cuda_checks(setting.device), *list_torch_checks(setting.device)]
     with ThreadPoolExecutor(os.process_cpu_count()) as threads:
         verdicts = list(threads.map(run, checks))
     results = zip(checks, verdicts, strict=True)

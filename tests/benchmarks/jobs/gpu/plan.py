@@ -20,7 +20,7 @@ from tests.benchmarks.jobs.gpu.setting import PAGE, RESULT_FILES, TABLE, GpuSett
 from tests.benchmarks.llama_servers import LLAMA, Peer
 
 TIMED_JOBS = tuple(job.name for job in JOBS)
-ALL_JOBS = ("tests", "doctor", "smollm2", *TIMED_JOBS, "profile")
+ALL_JOBS = ("tests", "doctor", "smollm2", *TIMED_JOBS, "profile", "chat")
 _SMOLLM2_TIMING_S = 3.0
 
 
@@ -62,6 +62,8 @@ def plan_steps(setting: GpuSetting, chosen: set[str], llama_server: str | None) 
     for streams in sorted({job.streams for job in peer_jobs}):
         names = [job.name for job in peer_jobs if job.streams == streams]
         yield step(f"llama.cpp on {', '.join(names)}", "timing:time_llama", 120, names=names, program=llama_server)
+    if "chat" in chosen:
+        yield step("a real pair's chat", "real_pair:time_chats", 180, program=llama_server)
 
 
 def check_gpu(setting: GpuSetting, job_names: Sequence[str], llama_server: str | None, limit_s: float) -> bool:

@@ -25,10 +25,14 @@ from tests.benchmarks.llama_servers import LLAMA, LlamaServer, Peer
 
 DRAFT_DEADLINE_MS = 10_000
 """A deadline that no worker misses, so that each step at a fixed depth verifies drafts."""
+_OTHER_SAMPLERS_OFF = {"top_k": 0, "min_p": 0, "repetition_penalty": 1}
+"""The servers' defaults differ."""
 _PREFILL_REPETITIONS = 3
 _WARM_UP_SHARE = 4
 """A warm-up has the job's prompts, and this many times fewer answer tokens."""
-_LLAMA_OPTIONS = ("--n-gpu-layers", "999", "--batch-size", "4096", "--ubatch-size", "2048")
+_LLAMA_OPTIONS = ("--ubatch-size", "2048")
+"""A GPU prefills faster in large batches."""
+_ALL_LAYERS_ON_ONE_GPU = {"LLAMA_ARG_N_GPU_LAYERS": "999", "LLAMA_ARG_SPLIT_MODE": "none"}
 
 
 def choose_speculative_config(setting: GpuSetting, drafting: Drafting) -> str:
@@ -69,8 +73,9 @@ def time_llama(fields: Fields, names: list[str], program: str) -> str:
     setting = GpuSetting(**fields)
     jobs = select_jobs(names, setting.is_trial)
     gpu_index = setting.device.partition(":")[2] or "0"
-    peer = Peer(LLAMA, program, [*_LLAMA_OPTIONS, "--split-mode", "none", "--main-gpu", gpu_index])
+    peer = Peer(LLAMA, program, _LLAMA_OPTIONS)
     server = LlamaServer(peer, setting.target, os.process_cpu_count() or 1, find_capacity(jobs))
+    server.child.environment |= _ALL_LAYERS_ON_ONE_GPU | {"LLAMA_ARG_MAIN_GPU": gpu_index}
     try:
         server.start()
         return _time_jobs(setting, server, LLAMA.engine, jobs)
@@ -100,7 +105,9 @@ def _time_jobs(setting: GpuSetting, server: RunningBenchServer, program: str, jo
 
 def _ask(server: RunningBenchServer, job: GpuJob, repetition: int) -> list[TimedCompletion]:
     fields = {"max_tokens": job.answer_tokens, "temperature": job.temperature, "top_p": job.top_p, "ignore_eos": True}
-    answers = server.ask_at_once([{**fields, "prompt": prompt} for prompt in job.make_prompts(repetition)])
+    answers = server.ask_at_once(
+        [{**_OTHER_SAMPLERS_OFF, **fields, "prompt": prompt} for prompt in job.make_prompts(repetition)]
+    )
     if lengths := {answer.completion_tokens for answer in answers} - {job.answer_tokens}:
         raise UserError(f"an answer has {min(lengths)} tokens instead of {job.answer_tokens}")
     return answers
