@@ -3,6 +3,7 @@
 import re
 from collections.abc import Iterator, Sequence
 from copy import replace
+from functools import partial
 from pathlib import Path
 
 import msgspec
@@ -36,11 +37,13 @@ def choose_jobs(names: Sequence[str]) -> set[str]:
     return chosen
 
 
-def plan_steps(setting: GpuSetting, chosen: set[str], llama_server: str | None) -> Iterator[DeviceCheckStep]:
-    def step(title: str, function: str, limit_s: float, **arguments: object) -> DeviceCheckStep:
-        arguments["fields"] = msgspec.structs.asdict(setting)
-        return DeviceCheckStep(DoctorCheck(title, f"{__package__}.{function}", arguments, limit_s))
+def _plan_step(setting: GpuSetting, title: str, function: str, limit_s: float, **arguments: object) -> DeviceCheckStep:
+    arguments["fields"] = msgspec.structs.asdict(setting)
+    return DeviceCheckStep(DoctorCheck(title, f"{__package__}.{function}", arguments, limit_s))
 
+
+def plan_steps(setting: GpuSetting, chosen: set[str], llama_server: str | None) -> Iterator[DeviceCheckStep]:
+    step = partial(_plan_step, setting)
     if "tests" in chosen:
         yield step("the GPU tests", "checks:run_tests", 180)
     if "doctor" in chosen:
