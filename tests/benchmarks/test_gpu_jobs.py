@@ -66,10 +66,10 @@ def test_the_most_valuable_work_comes_first_and_a_failure_costs_no_other(run, tm
     assert functions == [
         *("run_tests", "run_doctor", "download", "check_server", "prepare"),
         *["time_dspark"] * 3,
-        *("profile_jobs", "time_llama", "time_llama"),
+        *("profile_jobs", "time_llama", "time_llama", "time_chats"),
     ]
     assert outcome.exit_code == 1
-    assert "In all: 9 passed, 1 FAILED." in (tmp_path / "out/report.md").read_text("utf-8")
+    assert "In all: 10 passed, 1 FAILED." in (tmp_path / "out/report.md").read_text("utf-8")
 
 
 def test_chosen_jobs_start_only_their_servers_and_replace_earlier_results(run, tmp_path):
