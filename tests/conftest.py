@@ -13,6 +13,7 @@ import threading
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
+from types import SimpleNamespace
 from typing import TYPE_CHECKING
 
 import pytest
@@ -182,14 +183,33 @@ def tiny_endpoint(packed_pair: TinyPair, tiny_worker: LocalWorker) -> Iterator[R
     yield from run_endpoint(packed_pair, tiny_worker.endpoint, packed_pair.speculative())
 
 
+@pytest.fixture(scope="module", params=["host-runner", "cuda-runner"])
+def any_endpoint(request: pytest.FixtureRequest, packed_pair: TinyPair) -> Iterator[RunningEndpoint]:
+    """`tiny_endpoint`, and then the same pair on the CUDA runner, on the mock with the reference operators."""
+    if request.param == "host-runner":
+        yield request.getfixturevalue("tiny_endpoint")
+        return
+    from tests.lab.fake_cuda import FakeCuda
+    from tests.spark.cuda_runner.rigs import cuda_rig
+
+    with FakeCuda():
+        engine = cuda_rig(packed_pair.target, packed_pair.drafter).engine
+        parts = {"tokenizer": engine.core.tokenizer, "metrics": engine.metrics, "model_name": "target", "facts": {}}
+        yield from serve_in_thread(SimpleNamespace(engine=engine, **parts))
+
+
 def run_endpoint(pair: TinyPair, worker: str | None, speculative: str) -> Iterator[RunningEndpoint]:
     from dspark.startup.settings import ModelOptions
-    from dspark_spark.engine.async_engine import EngineBridge
-    from dspark_spark.http import EndpointServer, EndpointSettings, build_app
     from tests.support.servers import build_spark
 
     machine = ModelOptions(str(pair.target), "cpu", "fp32", 1, 4, 256)
-    spark = build_spark(machine, speculative, worker, 60_000)
+    yield from serve_in_thread(build_spark(machine, speculative, worker, 60_000))
+
+
+def serve_in_thread(spark) -> Iterator[RunningEndpoint]:
+    from dspark_spark.engine.async_engine import EngineBridge
+    from dspark_spark.http import EndpointServer, EndpointSettings, build_app
+
     bridge = EngineBridge(spark.engine, spark.model_name, spark.facts)
     listening = threading.Event()
     port: list[int] = []

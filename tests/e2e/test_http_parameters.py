@@ -1,4 +1,4 @@
-"""Every parameter in every lane, through HTTP, a real engine and a real worker."""
+"""Every parameter in every lane, through HTTP, a real engine and a real worker, and on the CUDA runner."""
 
 import json
 import math
@@ -79,8 +79,8 @@ PARAMETERS = {
 
 
 @pytest.fixture(scope="module")
-def ask(tiny_endpoint):
-    with httpx.Client(base_url=tiny_endpoint.url, timeout=300, trust_env=False) as client:
+def ask(any_endpoint):
+    with httpx.Client(base_url=any_endpoint.url, timeout=300, trust_env=False) as client:
 
         def post(route="chat/completions", **fields):
             history = {} if route in ("completions", "responses") else {"messages": [USER]}

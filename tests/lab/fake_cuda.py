@@ -42,6 +42,8 @@ CPU = torch.device("cpu")
 NAME = "stand-in for CUDA"
 REPORT = "fake cuda: "
 """Starts the line of JSON with which each process of a command ends."""
+COMMAND_VRAM_BYTES = 16 << 30
+"""The VRAM that a command sees. A KV cache may reserve nearly all of it, which the host must be able to grant."""
 Effect = Literal["view", "allocation", "launch", "upload", "download"]
 
 _READS = {"item", "tolist", "equal", "allclose", "__float__", "__int__", "__bool__", "__index__", "__contains__"}
@@ -500,7 +502,7 @@ def main() -> None:
 
     spawning = mock.patch.object(subprocess.Popen, "__init__", spawn_on_device)
     without_nccl = mock.patch.object(torch.distributed, "is_nccl_available", return_value=False)  # CUDA builds have it
-    with spawning, without_nccl, mock.patch.object(cores, "prepare", prepare), FakeCuda(devices=8) as gpu:
+    with spawning, without_nccl, mock.patch.object(cores, "prepare", prepare), FakeCuda(8, COMMAND_VRAM_BYTES) as gpu:
         try:
             cli.main()
         finally:

@@ -49,6 +49,7 @@ class DeviceRound:
         *,
         max_pass_tokens: int,
         max_depth: int,
+        uses_graphs: bool,
         suppressed_ids: Sequence[int],
     ) -> None:
         network = decoder.network
@@ -58,6 +59,7 @@ class DeviceRound:
         self._sampler = sampler
         self._proposer = proposer
         self._tap_layers = proposer.tap_layers if proposer else ()
+        self._uses_graphs = uses_graphs
         self._graphs = StepGraphs(device)
         self._suppressed_ids = torch.tensor(suppressed_ids, dtype=torch.int64, device=device)
         self._max_records = pad_count(cache.padding_slot)
@@ -193,7 +195,7 @@ class DeviceRound:
         return elapsed_ms / 1000
 
     def _run(self, key: Hashable, part: Callable[[], None], token_count: int = 0) -> None:
-        if self._decoder.operators.can_capture and token_count <= MAX_GRAPH_TOKENS:
+        if self._uses_graphs and token_count <= MAX_GRAPH_TOKENS:
             self._graphs.run_or_capture(key, part)
         else:
             part()

@@ -44,17 +44,23 @@ _NO_TAPS: Taps = np.empty((0, 0), np.uint16)
 class CudaRunner:
     """Computes the steps of a `PagedTarget`, whose prefill chunks together have at most `max_prefill_tokens`.
 
-    `proposer` is the loaded `drafter`. Without them, only prompt lookup and grammars draft.
+    `proposer` is the loaded `drafter`. Without them, only prompt lookup and grammars draft. Without
+    `has_sampler_kernels`, the sampler runs its reference.
     """
 
     is_asynchronous = True
     max_sampled_rows: int | None = MAX_GRAPH_TOKENS
 
     def __init__(
-        self, max_prefill_tokens: int, drafter: ResolvedDrafter | None = None, proposer: Proposer | None = None
+        self,
+        max_prefill_tokens: int,
+        has_sampler_kernels: bool,
+        drafter: ResolvedDrafter | None = None,
+        proposer: Proposer | None = None,
     ) -> None:
         self.drafts_in_round = proposer is not None
         self._max_prefill_tokens = max_prefill_tokens
+        self._has_sampler_kernels = has_sampler_kernels
         self._drafter = drafter
         self._proposer = proposer
         self._method: RejectionMethod = drafter.rejection_sample_method if drafter else "block"
@@ -75,7 +81,7 @@ class CudaRunner:
                 max_depth,
                 kv_cache.device,
                 method=self._method,
-                uses_kernels=decoder.operators.uses_kernels,
+                uses_kernels=self._has_sampler_kernels,
             )
             self._sampler.warm_up()
             if self._proposer is not None:
@@ -88,6 +94,8 @@ class CudaRunner:
             self._proposer,
             max_pass_tokens=max_pass_tokens,
             max_depth=max_depth,
+            # The reference sampler reads on the host. Only a mock of CUDA captures references.
+            uses_graphs=decoder.operators.can_capture and self._has_sampler_kernels == decoder.operators.uses_kernels,
             suppressed_ids=model.description.suppressed_ids,
         )
 

@@ -1,5 +1,7 @@
 """Builds an engine on the CUDA runner, on whatever "cuda" is: the mock, interpreted kernels or a GPU."""
 
+from unittest.mock import patch
+
 import torch
 
 from dspark.models.engines.on_cuda.target import PagedTarget
@@ -7,7 +9,7 @@ from dspark.models.engines.suppressing import suppressing
 from dspark.startup import speculative
 from dspark.targets.outline import open_outline
 from dspark.targets.source import open_target
-from dspark_spark.cuda_runner.loading import load_runner
+from dspark_spark.cuda_runner import loading
 from dspark_spark.engine.engine import Engine
 from dspark_spark.engine.runner import EngineRunner
 from dspark_spark.engine.settings import EngineSettings
@@ -32,7 +34,8 @@ def cuda_rig(target, drafter=None, *, depth=4, lookup=None, kernels=False, suppr
     if drafter is not None:
         config = speculative.SpeculativeConfig(model=str(drafter), num_speculative_tokens=depth, **(fields or {}))
         resolved = speculative.resolve(config, str(target), source.config)
-    runner = load_runner(model, open_outline(str(target)), resolved, settings.max_num_batched_tokens)
+    with patch.object(loading, "check_kernels", return_value=None):  # it has its own test, and is slow to interpret
+        runner = loading.load_runner(model, open_outline(str(target)), resolved, settings.max_num_batched_tokens)
     core = Engine(model, source.tokenizer(), settings, resolved, lookup_settings=lookup, model_runner=runner)
     return Rig(None, EngineRunner(core, ServerMetrics(32)), None)
 

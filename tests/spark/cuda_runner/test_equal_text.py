@@ -30,7 +30,7 @@ SIZES = {"kernels": True, "max_context": 512, "slots": 8, "depth": 2 if IS_INTER
 @pytest.fixture(scope="module")
 def pair(tmp_path_factory):
     folder = tmp_path_factory.mktemp("pair")
-    sizes = {"num_hidden_layers": 2, "num_attention_heads": 2, "num_key_value_heads": 1, "max_position_embeddings": 512}
+    sizes = {"num_hidden_layers": 3, "num_attention_heads": 2, "num_key_value_heads": 1, "max_position_embeddings": 512}
     target = write_target(folder / "target", scale=0.04, **sizes)
     return target, write_drafter(folder / "drafter", target)
 
