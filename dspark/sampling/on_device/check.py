@@ -18,7 +18,7 @@ from dspark_proto import Lane
 _VOCAB_SIZE = 2 * BLOCK_SIZE + 77
 _DEPTH = 2
 _SEED = 19
-"""With this seed, the standard and the block rule give different verdicts, among them bonuses and corrections."""
+"""This seed makes the standard and the block rule give different verdicts, with bonuses and corrections."""
 _LOGPROB_TOLERANCE = 1e-4
 _EDITS = LogitEdits({3: 9.0}, 0.5, 0.25, 1.5, min_tokens=2, ending_ids=(5,), bad_words=((7,), (3, 9)))
 _REQUESTS = (
