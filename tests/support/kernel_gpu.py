@@ -5,7 +5,9 @@ Triton decides at its import whether it interprets. So without a GPU these tests
 """
 
 import os
+from copy import replace
 from functools import cache
+from types import SimpleNamespace
 
 import pytest
 
@@ -30,6 +32,25 @@ def patch_interpreter():
     from tests.lab.fake_triton import patch_bf16_dot
 
     patch_bf16_dot()
+    speed_up_interpreter()
+
+
+def speed_up_interpreter():
+    """Spare Triton's interpreter most of its time, which goes into each small step."""
+    from triton.runtime import interpreter
+
+    patch_language = interpreter._patch_lang
+    patched_modules = set()
+
+    def patch_once(function):  # Triton does this for every call inside a kernel
+        if function.__module__ not in patched_modules:
+            patched_modules.add(function.__module__)
+            patch_language(function)
+        return SimpleNamespace(restore=lambda: None)
+
+    interpreter._patch_lang = patch_once
+    builder = interpreter.interpreter_builder
+    builder.options = replace(builder.options, sanitize_overflow=False)  # it computes checks that only `debug` reads
 
 
 @pytest.fixture

@@ -444,8 +444,12 @@ class Engine:
         """Run one forward pass over anchors, drafts and prefill chunks. Retry with fewer if memory runs out."""
         self.stopwatch.lap = "verify"
         batch = self.current_step.batch
+
+        def is_anyone_waiting() -> bool:  # a blocked request advances only between steps
+            return len(self.scheduler.ready()) < len(self.scheduler.running) or self.has_arrivals()
+
         try:
-            self.model_runner.launch(self.current_step, self._is_anyone_waiting)
+            self.model_runner.launch(self.current_step, is_anyone_waiting)
         except (MemoryError, RuntimeError) as error:
             if not is_out_of_memory(error) or isinstance(error, GroupBrokenError):
                 raise
@@ -477,7 +481,7 @@ class Engine:
             self._commit_chunks(step)
         for outcome in step.outcomes:
             if outcome.error is None:
-                self._count_outcome(outcome)
+                outcome.count(self._tally, self.planner)
                 self._commit_outcome(outcome)
             else:
                 self._fail(outcome)
@@ -586,17 +590,6 @@ class Engine:
                 self.cache.save_checkpoints(sequence)
             row += chunk
 
-    def _count_outcome(self, outcome: PendingCommit) -> None:
-        sequence = outcome.sequence
-        if outcome.proposal is not None:
-            depth = len(outcome.proposal.tokens)
-            if self.planner is not None and not outcome.proposal.from_lookup:
-                self.planner.record_acceptance(sequence.slot, sequence.lane, depth, outcome.saved_steps)
-        elif len(sequence.tokens) > sequence.prompt_length:
-            sequence.counters.target_only_steps += 1
-            if outcome.taps is None:
-                self._tally.target_only["forced_tokens" if sequence.computes_forced else "resumed"] += 1
-
     def _commit_outcome(self, outcome: PendingCommit) -> None:
         sequence = outcome.sequence
         proposal = outcome.proposal
@@ -665,10 +658,6 @@ class Engine:
         self._output.outbox.append((sink, replace(end, stats=sequence.stats())))
 
     # Helpers for the whole step.
-
-    def _is_anyone_waiting(self) -> bool:
-        """Return whether a request waits for the step to end. One that is blocked advances only between steps."""
-        return len(self.scheduler.ready()) < len(self.scheduler.running) or self.has_arrivals()
 
     def _shrink_batch(self, batch: ForwardBatch) -> None:
         """Fail the largest request after running out of memory, and preempt requests that cannot repeat the pass."""

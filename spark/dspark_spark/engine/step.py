@@ -20,10 +20,11 @@ from dspark_spark.drafting.leases import DraftRound, WorkerTotals
 from dspark_spark.drafting.proposals import Proposal
 from dspark_spark.engine.batch import ForwardBatch
 from dspark_spark.engine.grammar_drafts import mark_step_saving_drafts
-from dspark_spark.engine.pacing.depth import StepTiming
+from dspark_spark.engine.pacing.depth import DepthPlanner, StepTiming
 from dspark_spark.engine.pacing.request_groups import GroupRound
 from dspark_spark.engine.sequence import Sequence
 from dspark_spark.engine.substitutions import apply_forced_tokens, apply_substitution
+from dspark_spark.monitoring.metrics import RoundRecord
 
 DRAFTING_LAPS = ("send", "drafter", "link", "validate")
 """The laps of the stopwatch that together make the wait for drafts."""
@@ -65,6 +66,17 @@ class PendingCommit(Struct):
             self.saved_steps = _count_saved_steps(sequence, drafts[:accepted])
         self.accepted = accepted
         self.token = token
+
+    def count(self, tally: RoundRecord, planner: DepthPlanner | None) -> None:
+        """Tell the planner how the drafts have fared, or count a step without any. Call this before the commit."""
+        sequence = self.sequence
+        if self.proposal is not None:
+            if planner is not None and not self.proposal.from_lookup:
+                planner.record_acceptance(sequence.slot, sequence.lane, len(self.proposal.tokens), self.saved_steps)
+        elif len(sequence.tokens) > sequence.prompt_length:
+            sequence.counters.target_only_steps += 1
+            if self.taps is None:
+                tally.target_only["forced_tokens" if sequence.computes_forced else "resumed"] += 1
 
 
 class EngineStep(Struct):

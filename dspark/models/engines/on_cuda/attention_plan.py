@@ -88,7 +88,7 @@ def plan_attention(sizes: HeadSizes, token_counts: Int64s, first_spans: Int64s, 
 
 def _choose_split_tiles(sizes: HeadSizes, tile_tokens: Int64s, span_counts: Int64s) -> NDArray[np.bool_]:
     """Return which tiles have more than one program's share of the work, as far as their parts and items fit."""
-    fair_span_count = max(1, span_counts.sum() * sizes.kv_heads // PROGRAM_COUNT)
+    fair_span_count = max(1, int(span_counts.sum()) * sizes.kv_heads // PROGRAM_COUNT)
     is_long = span_counts > fair_span_count
     long_span_counts = np.where(is_long, span_counts, 0)
     max_parts = SCRATCH_BYTES // (4 * sizes.heads * (sizes.head_dim + PART_EXTRA_WORDS))

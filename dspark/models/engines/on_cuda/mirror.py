@@ -19,7 +19,7 @@ class MirroredTable:
 
     def edit(self) -> NDArray[Any]:
         """Return the host's table for writing. This waits only if the last upload is still reading it."""
-        if self._is_uploading and not self._uploaded.query():
+        if self._is_uploading and not self._uploaded.query():  # type: ignore[no-untyped-call]
             self._uploaded.synchronize()
         self._is_uploading = False
         return self._host

@@ -28,7 +28,7 @@ from tests.support.token_automaton import TokenAutomaton
 
 pytestmark = [
     pytest.mark.gpu,
-    pytest.mark.usefixtures("gpu"),
+    pytest.mark.usefixtures("kernel_gpu"),
     pytest.mark.filterwarnings("ignore::RuntimeWarning:triton.runtime.interpreter"),  # numpy's, about infinities
 ]
 
@@ -219,7 +219,7 @@ def test_a_draft_that_q_does_not_have_fails_and_a_host_request_is_skipped():
         assert sampler.verdicts[0, 2].item() == status
 
 
-def test_logprobs_are_those_of_the_cpu_and_depend_only_on_their_row(vocab_size, gpu):
+def test_logprobs_are_those_of_the_cpu_and_depend_only_on_their_row(vocab_size, kernel_gpu):
     values = cases.make_logits(4, 5, vocab_size)
     values[1] = np.round(values[1])
     values[2, : vocab_size - 3] = -np.inf
@@ -228,10 +228,10 @@ def test_logprobs_are_those_of_the_cpu_and_depend_only_on_their_row(vocab_size, 
     logits = torch.tensor(values, device="cuda")
     sampler, _ = start_batch(vocab_size, [Lane.RATIO], [0], uses_kernels=True)
     queries = [(0, 9, 3, (7, 2099, 7, 1)), (1, 5, 12, ()), (2, 0, 5, ()), (0, 9, 0, ()), (3, 0, 1, ()), (4, 0, 1, ())]
-    if gpu is not None:
-        gpu.reset()
+    if kernel_gpu is not None:
+        kernel_gpu.reset()
     results = sampler.read_logprobs(logits, *zip(*queries, strict=True))
-    assert gpu is None or gpu.counts.blocking == 1
+    assert kernel_gpu is None or kernel_gpu.counts.blocking == 1
     for found, (row, *query) in zip(results[:4], queries, strict=False):
         wanted = LogprobReader(vocab_size).read(values[row], *query)
         assert (found.token_id, found.rank) == (wanted.token_id, wanted.rank)

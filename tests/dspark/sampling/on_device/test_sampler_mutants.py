@@ -21,7 +21,7 @@ from tests.lab.proof.mutants import MUTANTS
 from tests.lab.proof.subject import PRODUCTION
 from tests.lab.proof.toys import Case, Toy
 
-pytestmark = [pytest.mark.gpu, pytest.mark.usefixtures("gpu")]
+pytestmark = [pytest.mark.gpu, pytest.mark.usefixtures("kernel_gpu")]
 
 OUT_OF_REACH = {
     "accept-on-equality",  # it needs a coin of 0, which `test_wide_arithmetic_is_exact_also_at_its_boundaries` gives
