@@ -15,6 +15,7 @@ from dspark.models.engines.on_cuda.engine import find_gpu_obstacle
 from dspark.models.engines.on_cuda.trial import find_kernel_fault
 from dspark.process.installation import triton_needs
 from dspark.random_models.tiny_pair import write_drafter, write_target
+from dspark.sampling.on_device import check as sampler_check
 from dspark.startup.settings import DecodingOptions, ModelOptions
 from dspark.startup.settings.verifier import VerifierOptions
 from dspark_spark.engine.api import Delta, GenerateRequest, SamplingParams
@@ -28,11 +29,13 @@ ANSWER_TOKENS = 16
 def check_kernels(device: str) -> str:
     """Check that the Triton kernels agree with the reference, in CUDA graphs too, and give equal bits."""
     _need_supported_gpu(device)
-    if fault := find_kernel_fault(device):
+    if fault := find_kernel_fault(device) or sampler_check.check_kernels(device):
         if missing := triton_needs.describe_missing():
             raise CannotCheckError(missing)
         raise MismatchError(fault)
-    return "they match the reference, and a prompt's logits equal those of single steps in a CUDA graph"
+    return (
+        "they and the sampler's match the reference, and a prompt's logits equal those of single steps in a CUDA graph"
+    )
 
 
 def check_served_pair(device: str) -> str:

@@ -18,6 +18,7 @@ from dspark.app.roles import public
 from dspark.app.roles.request import ServeRequest
 from dspark.app.serving import (
     cores,
+    default_device,
     default_pair,
     endpoints,
     late_drafter,
@@ -50,6 +51,7 @@ from dspark.startup.worker_origin import WorkerOrigin
 from dspark_proto.transports.endpoint import PLAIN_IPC, completed
 
 if TYPE_CHECKING:
+    from dspark.app.multi_model.fitting import TrialPlanner
     from dspark.app.pairing.paired_machines import PairedMachines
     from dspark.app.serving.embedding_server import EmbeddingServer
     from dspark.app.serving.split_server import PartSource
@@ -119,11 +121,43 @@ class ServerStartup:
         self.endpoint = replace(self.endpoint, http=http)
 
     def configure_process(self) -> None:
-        """Set the thread counts. The ranks divide the cores. A worker gets all cores, since the ranks wait for it."""
+        """Set the thread counts, and choose the device if the user has not.
+
+        The ranks divide the cores. A worker gets all cores, since the ranks wait for it.
+        """
         self.rank_options = self.request.place.options_for_rank(self.model)
         process_setup.prepare(self.rank_options)
         http = self.endpoint.http
         endpoints.check_sampling_options(http.generation_config, http.override_generation_config)
+        if self._may_choose_gpu():
+            # The default model has been given a quantization for the CPU.
+            on_gpu = replace(self.rank_options, device="cuda", quantization=self.request.model.quantization)
+            is_gateway_model = self.request.options.gateway_model is not None
+            if default_device.takes_gpu(self.make_planner(on_gpu), may_evict=is_gateway_model):
+                head_start.cancel()
+                self.rank_options = on_gpu
+
+    def make_planner(self, options: ModelOptions) -> TrialPlanner:
+        """Return a planner of this server's memory with these options."""
+        from dspark.app.multi_model.fitting import TrialPlanner
+
+        verifier_options = self.verifier_options
+        return TrialPlanner(
+            options=options,
+            speculative=self.request.speculative,
+            place=self.request.place,
+            workers=self.worker_count,
+            names_workers=verifier_options.has_user_workers,
+            draft_shortlist=verifier_options.drafting.draft_shortlist,
+            draft_block_size=verifier_options.drafting.draft_block_size,
+            worker_only_option=verifier_options.worker_only_option,
+        )
+
+    def _may_choose_gpu(self) -> bool:
+        """Return whether the device is left to this server. Ranks, replicas and guests must all compute alike."""
+        request = self.request
+        is_alone = request.place.size == 1 and request.options.replica_ram_bytes is None and not self._paired_machines
+        return is_alone and default_device.is_open(request.model)
 
     def _expects_worker_process(self) -> bool:
         """Return whether to start a worker before the drafter is chosen, so that it imports on a free core."""

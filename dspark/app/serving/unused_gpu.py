@@ -1,6 +1,6 @@
 """Tells the user when a model runs on the CPU although the machine has a GPU. It avoids the slow import of torch.
 
-An *engine* is the backend that computes a model. Only the engines llama.cpp (`LLAMA`) and torch can use a GPU.
+An *engine* is the backend that computes a model. The engines llama.cpp (`LLAMA`), cuda and torch can use a GPU.
 """
 
 from dspark.app.console import say
@@ -61,7 +61,6 @@ def explain_missing_gpu() -> str:
 def _torch_remedies() -> list[str]:
     if not nvidia.has_visible_gpu():
         return []
-    version = packages.torch_version()
-    if version is None or version.endswith("+cpu"):
-        return [f"run `{packages.install_remedy('torch')}`, then give --device cuda"]
-    return ["--device cuda runs on it"]
+    if packages.has_torch_for_gpu():
+        return ["--device cuda runs on it"]
+    return [f"run `{packages.install_remedy('torch')}`"]

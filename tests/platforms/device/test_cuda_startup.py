@@ -7,11 +7,13 @@ import pytest
 import torch
 
 from dspark.app.multi_model.fitting import TrialPlanner
-from dspark.app.serving import model_setup, placement, verifier_setup, worker_setup
+from dspark.app.options import llama_options
+from dspark.app.serving import default_device, model_setup, placement, verifier_setup, worker_setup
 from dspark.errors import UserError
 from dspark.models.config import ModelConfigError
 from dspark.models.engines import register
 from dspark.models.engines.engine import ModelEngineOptions
+from dspark.process.installation import packages
 from dspark.random_models import tiny_hybrid
 from dspark.random_models.tiny_pair import write_noisy_copy
 from dspark.startup.settings import (
@@ -166,18 +168,57 @@ def test_a_lack_of_vram_is_refused_with_a_remedy(tiny_pair, capacity_gib, option
         resolve(tiny_pair.target, {"method": "suffix"}, options=options)
 
 
-def test_a_gateway_evicts_a_model_only_when_the_vram_is_taken(tiny_pair):
-    options = ModelOptions(str(tiny_pair.target), device="cuda")
-    planner = TrialPlanner(
-        options=options,
-        speculative=json.dumps({"model": str(tiny_pair.drafter)}),
+def make_planner(target, speculative):
+    return TrialPlanner(
+        options=ModelOptions(str(target), device="cuda"),
+        speculative=json.dumps(speculative, default=str),
         place=placement.place(ParallelismOptions(), {}),
         workers=1,
         names_workers=False,
         draft_shortlist=None,
     )
+
+
+@pytest.mark.parametrize(
+    ("given", "is_open"),
+    [
+        ({}, True),
+        ({"engine": "cuda", "slots": 2}, True),
+        ({"device": "cpu"}, False),
+        ({"device": "cuda:1"}, False),
+        ({"engine": "packed"}, False),
+        ({"dtype": "bf16", "n_gpu_layers": -1}, False),
+        ({"quantization": "int8"}, False),
+        ({"kv_cache_dtype": "f16"}, False),
+        ({"n_gpu_layers": 12}, False),
+    ],
+)
+def test_an_option_on_how_to_compute_keeps_a_server_off_the_gpu(monkeypatch, given, is_open):
+    options = llama_options.apply_defaults(ModelOptions(**given), "device" in given)
+    monkeypatch.setattr(packages, "has_torch_for_gpu", lambda: True)
+    assert default_device.is_open(options) == is_open
+    monkeypatch.setattr(packages, "has_torch_for_gpu", lambda: False)
+    assert not default_device.is_open(options)
+
+
+def test_only_a_dense_model_that_fits_takes_the_gpu_by_default(tiny_pair, tmp_path, capsys):
+    def takes_gpu(target, may_evict=False):
+        return default_device.takes_gpu(make_planner(target, {"method": "suffix"}), may_evict=may_evict)
+
     with FakeCuda(capacity=8 * GIB) as gpu:
-        pair = planner.choose_pair(model_setup.describe(options))
+        assert takes_gpu(tiny_pair.target)
+        assert not takes_gpu(tiny_hybrid.write(tmp_path / "hybrid"))
+        assert not takes_gpu("embedded")
+        gpu.memory += 7 * GIB
+        assert not takes_gpu(tiny_pair.target)
+        assert "and 1.0 GiB are free" in " ".join(capsys.readouterr().out.split())
+        assert takes_gpu(tiny_pair.target, may_evict=True)
+
+
+def test_a_gateway_evicts_a_model_only_when_the_vram_is_taken(tiny_pair):
+    planner = make_planner(tiny_pair.target, {"model": tiny_pair.drafter})
+    with FakeCuda(capacity=8 * GIB) as gpu:
+        pair = planner.choose_pair(model_setup.describe(planner.options))
         assert pair.drafts_in_round
         assert planner.plan(pair).is_sufficient
         gpu.memory += 7 * GIB
