@@ -9,28 +9,10 @@ import sys
 from unittest import mock
 
 import torch
-import triton
-from triton.backends.compiler import GPUTarget
-from triton.runtime.jit import JITFunction
 
 from dspark.sampling.on_device.records import RECORD_WORDS
 from dspark.sampling.on_device.sampler import DeviceSampler
-
-
-class NoDevice:
-    """A Triton driver that only names an architecture. Each is its own device, since Triton caches by device."""
-
-    def __init__(self, architecture):
-        self.architecture = architecture
-
-    def get_current_device(self):
-        return self.architecture
-
-    def get_current_stream(self, device=None):
-        return 0
-
-    def get_current_target(self):
-        return GPUTarget("cuda", self.architecture, 32)
+from tests.support.kernel_compilation import compiling_only
 
 
 def use_other_sizes(sampler, vocab_size):
@@ -45,16 +27,8 @@ def use_other_sizes(sampler, vocab_size):
 
 
 def compile_for(architecture):
-    triton.runtime.driver.set_active(NoDevice(architecture))
-    run = JITFunction.run
-    compiled = {}
-
-    def compile_only(function, *arguments, grid, warmup, **options):
-        kernel = run(function, *arguments, grid=grid, warmup=True, **options)
-        compiled[kernel.hash] = kernel
-
     with (
-        mock.patch.object(JITFunction, "run", compile_only),
+        compiling_only(architecture) as compiled,
         mock.patch.object(torch.cuda, "device", contextlib.nullcontext),
         mock.patch("dspark.sampling.on_device.sampler._make_token_logprob"),  # no kernel has written the results
     ):
@@ -62,7 +36,7 @@ def compile_for(architecture):
         sampler.warm_up()
         warm_count = len(compiled)
         use_other_sizes(sampler, 4096)
-    shared_bytes = [kernel.metadata.shared for kernel in compiled.values() if kernel.asm["cubin"]]
+    shared_bytes = [kernel.metadata.shared for kernel in compiled.values()]
     return {"architecture": architecture, "shared_bytes": shared_bytes, "late_count": len(compiled) - warm_count}
 
 

@@ -3,34 +3,14 @@
 import sys
 
 import torch
-import triton
-from triton.backends.compiler import GPUTarget
-from triton.runtime import jit
 
 from dspark.drafters.in_round.repetition_kernel import add_bonus
 from dspark.models.engines.on_cuda.kernels import attention, matmul, norm, rotation
 from tests.lab.fake_cuda import FakeCuda
+from tests.support.kernel_compilation import compiling_only
 
 CAPABILITY = int(sys.argv[1])
 SHARED_KIB = {80: 163, 90: 227}.get(CAPABILITY, 99)
-
-
-class NoDevice:
-    def get_current_device(self):
-        return 0
-
-    def get_current_stream(self, device=None):
-        return 0
-
-    def get_current_target(self):
-        return GPUTarget("cuda", CAPABILITY, 32)
-
-
-def compile_only(kernel, *arguments, grid, warmup, **options):
-    compiled = launch(kernel, *arguments, grid=grid, warmup=True, **options)
-    print(f"{kernel.__name__} sm_{CAPABILITY}: {compiled.metadata.shared} bytes of shared memory, {options}")
-    assert compiled.asm["cubin"]
-    assert compiled.metadata.shared <= SHARED_KIB << 10
 
 
 def floats(*shape, dtype=torch.bfloat16):
@@ -63,8 +43,8 @@ def compile_all():
     add_bonus(floats(8, 64), integers(8, 4), integers(8, 4), tokens, 0, texts, 4096)
 
 
-triton.runtime.driver.set_active(NoDevice())
-launch = jit.JITFunction.run
-jit.JITFunction.run = compile_only
-with FakeCuda() as gpu, gpu.unseen():
+with FakeCuda() as gpu, gpu.unseen(), compiling_only(CAPABILITY) as compiled:
     compile_all()
+for kernel in compiled.values():
+    print(f"{kernel.name} sm_{CAPABILITY}: {kernel.metadata.shared} bytes of shared memory")
+    assert kernel.metadata.shared <= SHARED_KIB << 10
