@@ -114,6 +114,8 @@ class ModelDescription(TargetSizes):
     """Whether each request with drafts takes a pass of its own, as with llama.cpp's snapshots of a recurrent state."""
     shares_cells: bool = False
     """Whether `copy_kv` shares the source's memory instead of copying it, so that the KV pool counts it once."""
+    is_paged: bool = False
+    """Whether shared cells are copied before a slot writes to them, so that `copy_kv` of any length takes no time."""
     computes_trees: bool = False
     """Whether the forward pass reads `Segment.tree`."""
     takes_images: bool = False

@@ -8,8 +8,8 @@ It takes pages only as that request grows, so the number of slots does not limit
 3. Give the pool the rest, up to a full context for every slot.
 
 The server may use the share `--gpu-memory-utilization` of the VRAM, but never more than is free. Without that option,
-it exceeds the default share only for sizes that the user has given, and for the context that a coding agent needs. It
-also leaves room if it *shares* the GPU with other models or workers, which may start later.
+it exceeds the default share only for sizes that the user has given, for the context that a coding agent needs, and
+for a few slots. It also leaves room if it *shares* the GPU with other models or workers, which may start later.
 """
 
 import math
@@ -18,7 +18,7 @@ from copy import replace
 from msgspec import Struct
 
 from dspark.models.engines.footprint import Footprint
-from dspark.models.engines.on_cuda.sizes import LOOKAHEAD_TOKENS, MAX_GRAPH_TOKENS, PAGE_TOKENS
+from dspark.models.engines.on_cuda.sizes import LOOKAHEAD_TOKENS, PAGE_TOKENS, count_sampled_rows
 from dspark.sampling.on_device.sizes import count_sampler_bytes
 from dspark.startup import plan
 from dspark.startup.capacity import VERIFIER_SLOTS
@@ -43,9 +43,9 @@ HOST_RESERVE_BYTES = 8 * GIB
 
 _DRIVER_BYTES = GIB // 2
 """An estimate of the driver's context, of loaded kernels, and of the allocator's slack."""
-_SCRATCH_BYTES = GIB // 2
-"""The scratch memory of attention, and the memory pools of the CUDA graphs."""
-_LOGIT_BYTES = 2 * 4  # the target's and the drafter's, in fp32
+_SCRATCH_BYTES = GIB // 4
+"""The scratch memory of attention, and the CUDA graphs themselves."""
+_LOGIT_BYTES = 2 * 4  # in fp32: the round's own, and as many in the memory pool of its graphs
 _HISTORY_BYTES_PER_TOKEN = 8
 _SLACK_TOKENS = 256
 _SLACK_TOKENS_PER_SLOT = PAGE_TOKENS + LOOKAHEAD_TOKENS + 32
@@ -90,12 +90,13 @@ class _PagedLayout(Struct, frozen=True):
         shape = self.base.shape
         server = self.server
         weight_bytes = sum(model.weight_bytes for model in self._paged_models)
-        pass_tokens = min(self.base.target.micro_batch_tokens, shape.kv_cache_tokens) + MAX_GRAPH_TOKENS
+        sampled_rows = count_sampled_rows(shape.slots)
+        pass_tokens = min(self.base.target.micro_batch_tokens, shape.kv_cache_tokens) + sampled_rows
         buffer_bytes = (
             pass_tokens * sum(model.activation_bytes for model in self._paged_models)
-            + MAX_GRAPH_TOKENS * server.vocab_size * _LOGIT_BYTES
+            + sampled_rows * server.vocab_size * _LOGIT_BYTES
             + shape.slots * shape.max_context * _HISTORY_BYTES_PER_TOKEN
-            + count_sampler_bytes(shape.slots, server.vocab_size, MAX_GRAPH_TOKENS, server.depth)
+            + count_sampler_bytes(shape.slots, server.vocab_size, sampled_rows, server.depth)
             + _SCRATCH_BYTES
         )
         workers = self.base.drafter.workers
@@ -233,9 +234,13 @@ def _lengthen_context(layout: _PagedLayout, lengths: list[int]) -> _PagedLayout:
             return longer.fits() and longer.count_spare_gpu_bytes() >= 0
         return layout.can_grow_to(longer)
 
-    # A worker reserves a context for each slot. Without one, a slot costs only a few pages.
-    slots = given_or(layout.base.request.slots, 2 if layout.base.drafter.workers else VERIFIER_SLOTS)
-    longest = largest_fitting([layout.with_shape(slots, tokens, tokens) for tokens in lengths], fits)
+    def with_context(tokens: int) -> _PagedLayout:
+        # A worker reserves a context for each slot. Without one, a slot costs only a few pages and rows of logits.
+        spares_slots = layout.base.drafter.workers or tokens <= plan.ESSENTIAL_CONTEXT_TOKENS
+        slots = given_or(layout.base.request.slots, 2 if spares_slots else VERIFIER_SLOTS)
+        return layout.with_shape(slots, tokens, tokens)
+
+    longest = largest_fitting([with_context(tokens) for tokens in lengths], fits)
     return longest if longest.fits() else layout
 
 
@@ -246,12 +251,18 @@ def _add_slots(layout: _PagedLayout) -> _PagedLayout:
         return layout
     slot_tokens = min(context_tokens, USEFUL_SLOT_TOKENS)
     max_pool_tokens = layout.limit_pool_tokens(MAX_SLOTS)
-    max_slots = VERIFIER_SLOTS if layout.base.drafter.workers else min(max_pool_tokens // slot_tokens, MAX_SLOTS)
+    has_workers = bool(layout.base.drafter.workers)
+    max_slots = max(VERIFIER_SLOTS, 0 if has_workers else min(max_pool_tokens // slot_tokens, MAX_SLOTS))
     layouts = [
         layout.with_shape(count, context_tokens, max(pool_tokens, min(count * slot_tokens, max_pool_tokens)))
-        for count in range(slots, max(slots, max_slots) + 1)
+        for count in range(slots, max_slots + 1)
     ]
-    return largest_fitting(layouts, layout.can_grow_to)
+
+    def fits(larger: _PagedLayout) -> bool:
+        is_cheap = larger.base.shape.slots <= VERIFIER_SLOTS and not has_workers
+        return larger.fits() if is_cheap else layout.can_grow_to(larger)
+
+    return largest_fitting(layouts, fits)
 
 
 def _enlarge_pool(layout: _PagedLayout) -> _PagedLayout:

@@ -14,11 +14,10 @@ from dspark import system
 from dspark.app import console
 from dspark.app.installing import offer
 from dspark.app.instances import head_start, lifetime, loaded_model
-from dspark.app.roles import public
+from dspark.app.roles import default_device, public
 from dspark.app.roles.request import ServeRequest
 from dspark.app.serving import (
     cores,
-    default_device,
     default_pair,
     endpoints,
     late_drafter,

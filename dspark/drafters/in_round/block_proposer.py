@@ -15,8 +15,9 @@ from dspark.drafters.in_round.proposer import DRAFTER_NETWORK, Draw, Text
 from dspark.drafters.in_round.repetition import RepetitionBonus
 from dspark.models.engines.on_cuda.attention_plan import HeadSizes
 from dspark.models.engines.on_cuda.paged_attention import KeyRange, PagedAttention, PagedOperators
-from dspark.models.engines.on_cuda.paged_batch import PagedBatch, PagedTokens, SegmentArrays, pad_count
+from dspark.models.engines.on_cuda.paged_batch import PagedBatch, PagedTokens, SegmentArrays
 from dspark.models.engines.on_cuda.paged_cache import KvShape, PagedKVCache
+from dspark.models.engines.on_cuda.sizes import pad_count
 
 
 class BlockProposer:

@@ -4,7 +4,7 @@ Each draft takes one pass of the model. A pass has two tokens for each request: 
 a round that accepted every draft, that one has no entries yet, and computing it always gives all passes one shape.
 
 Passes for a request without drafts would only cost time. So its entries fall behind, and `catch_up` writes them at once
-when it drafts again or ends.
+when it drafts again or ends, or before another request may share its pages.
 """
 
 from collections.abc import Sequence
@@ -16,10 +16,10 @@ from torch import Tensor
 
 from dspark.drafters.in_round.proposer import Draw, Text
 from dspark.models.engines.on_cuda import trial
-from dspark.models.engines.on_cuda.paged_batch import PagedTokens, SegmentArrays, pad_count
+from dspark.models.engines.on_cuda.paged_batch import PagedTokens, SegmentArrays
 from dspark.models.engines.on_cuda.paged_cache import PagedKVCache
 from dspark.models.engines.on_cuda.paged_decoder import PagedDecoder
-from dspark.models.engines.on_cuda.sizes import MAX_GRAPH_TOKENS
+from dspark.models.engines.on_cuda.sizes import MAX_GRAPH_TOKENS, pad_count
 from dspark.models.engines.on_torch.graphs import StepGraphs
 from dspark.models.segments import Segment
 
@@ -77,11 +77,12 @@ class ModelProposer:
         segments: list[Segment] = []
         room_tokens = self._backlog.max_tokens
         for slot, tokens, computed in texts:
-            while (start := self._written[slot]) < computed:
+            start = self._written[slot]
+            while start < computed:
                 end = min(computed, start + room_tokens)
                 segments.append(Segment(slot, start, tokens[start:end]))
-                self._written[slot] = end
                 room_tokens -= end - start
+                start = end
                 if not room_tokens:
                     self._compute(segments)
                     segments = []
@@ -99,6 +100,8 @@ class ModelProposer:
             self._backlog_graphs.run_or_capture(padded_count, run_pass)
         else:
             run_pass()
+        for segment in segments:
+            self._written[segment.slot] = segment.start + len(segment.tokens)
 
     def _run_backlog(self, padded_count: int) -> None:
         self._decoder.run(self._cache, self._backlog.read(padded_count))

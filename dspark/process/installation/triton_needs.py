@@ -12,6 +12,7 @@ from pathlib import Path
 
 from dspark import system
 from dspark.process.installation import packages
+from dspark.process.output import streams
 
 
 def describe_missing() -> str | None:
@@ -37,4 +38,5 @@ def warn_if_missing() -> None:
 
 
 if __name__ == "__main__":
+    streams.prepare()
     warn_if_missing()

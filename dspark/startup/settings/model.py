@@ -120,7 +120,8 @@ class ModelOptions:
         int | Auto,
         Option(
             min=MIN_BATCH_TOKENS,
-            show_default="256, 4096 on the engine cuda, or --ubatch-size with llama.cpp on a GPU",
+            show_default="256; on the engine cuda 1024, or 4096 with 70 GiB of VRAM; or --ubatch-size with llama.cpp "
+            "on a GPU",
             help="The most prompt tokens of one engine step (chunked prefill). Larger steps can compute a prompt "
             "faster, but delay the tokens of other requests.",
         ),

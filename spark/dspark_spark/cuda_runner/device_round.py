@@ -24,10 +24,10 @@ from torch import Tensor
 from dspark.drafters.in_round.proposer import Proposer, Text
 from dspark.models.engines.on_cuda.attention_plan import Int64s
 from dspark.models.engines.on_cuda.mirror import MirroredTable
-from dspark.models.engines.on_cuda.paged_batch import SegmentArrays, pad_count
+from dspark.models.engines.on_cuda.paged_batch import SegmentArrays
 from dspark.models.engines.on_cuda.paged_cache import PagedKVCache
 from dspark.models.engines.on_cuda.paged_decoder import PagedDecoder
-from dspark.models.engines.on_cuda.sizes import MAX_GRAPH_TOKENS
+from dspark.models.engines.on_cuda.sizes import MAX_GRAPH_TOKENS, pad_count
 from dspark.models.engines.on_torch.graphs import StepGraphs
 from dspark.sampling.on_device.records import RECORD_WORDS
 from dspark.sampling.on_device.sampler import DeviceSampler
@@ -36,8 +36,8 @@ from dspark.sampling.on_device.sampler import DeviceSampler
 class DeviceRound:
     """The buffers and graphs for rounds of `decoder` and `proposer` over `cache`. Use it in torch's inference mode.
 
-    A pass has at most `max_pass_tokens`, of which at most `MAX_GRAPH_TOKENS` are rows. A chain has at most `max_depth`
-    drafts. The logits of `suppressed_ids` are minus infinity.
+    A pass has at most `max_pass_tokens`, of which at most `max_rows` are rows. A chain has at most `max_depth` drafts.
+    The logits of `suppressed_ids` are minus infinity.
     """
 
     def __init__(
@@ -48,6 +48,7 @@ class DeviceRound:
         proposer: Proposer | None,
         *,
         max_pass_tokens: int,
+        max_rows: int,
         max_depth: int,
         uses_graphs: bool,
         suppressed_ids: Sequence[int],
@@ -70,24 +71,30 @@ class DeviceRound:
         self._draft_records = MirroredTable(self._max_records, RECORD_WORDS, device)
         self._draft_places = MirroredTable(self._max_records, max(1, max_depth), device)
         self._records = MirroredTable(self._max_records, RECORD_WORDS, device)
-        self._rows = MirroredTable(MAX_GRAPH_TOKENS, 2, device)
+        self._rows = MirroredTable(max_rows, 2, device)
 
         # What one part leaves for the next.
         hidden_size = network.config.hidden_size
         self._hidden = torch.zeros(max_pass_tokens, hidden_size, dtype=network.dtype, device=device)
         tap_width = len(self._tap_layers) * hidden_size
         self._taps = torch.zeros(max_pass_tokens, tap_width, dtype=torch.bfloat16, device=device)
-        self.logits = torch.empty(MAX_GRAPH_TOKENS, network.config.vocab_size, dtype=torch.float32, device=device)
+        self.logits = torch.empty(max_rows, network.config.vocab_size, dtype=torch.float32, device=device)
         """The logits of the last round's rows."""
 
         # The results.
-        self._host_ids = torch.zeros(MAX_GRAPH_TOKENS, dtype=torch.int64, pin_memory=True)
+        self._host_ids = torch.zeros(max_rows, dtype=torch.int64, pin_memory=True)
         self._host_verdicts = torch.zeros(sampler.verdicts.shape, dtype=sampler.verdicts.dtype, pin_memory=True)
         self._draft_begun, self._draft_ended, self._downloaded = (
             torch.cuda.Event(enable_timing=True)  # type: ignore[no-untyped-call]
             for _ in range(3)
         )
         self._padded_tokens = 0
+        # The graphs share one memory pool, in which a small tensor can reuse a large block, but not the reverse. With
+        # the largest block first, a growing load adds none.
+        self._run("reserve", self._reserve_logits)
+
+    def _reserve_logits(self) -> None:
+        torch.zeros_like(self.logits)
 
     @property
     def graph_count(self) -> int:

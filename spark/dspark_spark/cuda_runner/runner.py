@@ -20,8 +20,8 @@ import torch
 
 from dspark.drafters.in_round.proposer import Proposer, Text
 from dspark.drafters.kind import NEARLY_GREEDY_TEMPERATURE
-from dspark.models.engines.on_cuda.paged_batch import SegmentArrays, pad_count
-from dspark.models.engines.on_cuda.sizes import MAX_GRAPH_TOKENS
+from dspark.models.engines.on_cuda.paged_batch import SegmentArrays
+from dspark.models.engines.on_cuda.sizes import MAX_GRAPH_TOKENS, count_sampled_rows, pad_count
 from dspark.models.engines.on_cuda.target import PagedTarget
 from dspark.models.segments import Taps, Target
 from dspark.sampling.grammar import GrammarError
@@ -49,7 +49,7 @@ class CudaRunner:
     """
 
     is_asynchronous = True
-    max_sampled_rows: int | None = MAX_GRAPH_TOKENS
+    max_sampled_rows: int | None = None
 
     def __init__(
         self,
@@ -70,14 +70,16 @@ class CudaRunner:
         decoder = cast(PagedTarget, model).decoder
         slots = kv_cache.padding_slot
         max_depth = self._drafter.depth if self._drafter else 0
+        self.max_sampled_rows = max_rows = count_sampled_rows(slots)
         # A request that computes tokens which its grammar has forced is exempt from the budget for prefill.
         max_pass_tokens = MAX_GRAPH_TOKENS + self._max_prefill_tokens + slots * (1 + MAX_FORCED_TOKENS)
         self._cache = kv_cache
+        self._running: dict[int, Sequence] = {}
         with torch.cuda.device(kv_cache.device):
             self._sampler = DeviceSampler(
                 slots,
                 model.description.vocab_size,
-                MAX_GRAPH_TOKENS,
+                max_rows,
                 max_depth,
                 kv_cache.device,
                 method=self._method,
@@ -93,6 +95,7 @@ class CudaRunner:
             self._sampler,
             self._proposer,
             max_pass_tokens=max_pass_tokens,
+            max_rows=max_rows,
             max_depth=max_depth,
             # The reference sampler reads on the host. Only a mock of CUDA captures references.
             uses_graphs=decoder.operators.can_capture and self._has_sampler_kernels == decoder.operators.uses_kernels,
@@ -100,7 +103,7 @@ class CudaRunner:
         )
 
     def detach_target(self) -> None:
-        del self._cache, self._sampler, self._requests, self._round
+        del self._cache, self._running, self._sampler, self._requests, self._round
 
     def make_pass_timer(self, text: abc.Sequence[int]) -> abc.Callable[[int], float]:
         return self._time_pass
@@ -109,13 +112,14 @@ class CudaRunner:
     def _time_pass(self, token_count: int) -> float:
         """Time the graphs of a pass and its sampling on padding, since their time does not depend on the tokens."""
         round_ = self._round
-        records = np.zeros((round_.count_records(token_count), RECORD_WORDS), np.int64)
+        row_count = min(token_count, len(round_.logits))
+        records = np.zeros((round_.count_records(row_count), RECORD_WORDS), np.int64)
         graph_count = round_.graph_count
         started_s = time.perf_counter()
         with torch.cuda.device(self._cache.device):
             round_.stage_pass(SegmentArrays.of([]), token_count)
             round_.forward()
-            round_.sample(records, range(token_count), np.full(token_count, -1))
+            round_.sample(records, range(row_count), np.full(row_count, -1))
             round_.begin_download(0, 0)
             round_.end_download(0, 0)
         has_captured = round_.graph_count > graph_count
@@ -124,6 +128,10 @@ class CudaRunner:
     @torch.inference_mode()
     def add_request(self, sequence: Sequence) -> None:
         if self._proposer is not None:
+            if sequence.computed:  # its hit may be in the pages of a running request that has taken no drafts lately
+                others = [other for other in self._running.values() if not other.loading]
+                self._catch_up([Text(other.slot, other.tokens, other.computed) for other in others])
+            self._running[sequence.slot] = sequence
             is_cold = self._requests.draft_temperature(sequence) < NEARLY_GREEDY_TEMPERATURE
             text = Text(sequence.slot, sequence.tokens, sequence.computed)
             self._proposer.add_request(text, is_nearly_greedy=is_cold and sequence.lane is not Lane.MATCH)
@@ -131,6 +139,7 @@ class CudaRunner:
     @torch.inference_mode()
     def remove_request(self, sequence: Sequence) -> None:
         self._requests.remove(sequence.slot)
+        self._running.pop(sequence.slot, None)
         self._catch_up([Text(sequence.slot, sequence.tokens, sequence.computed)])
 
     def _catch_up(self, texts: abc.Sequence[Text]) -> None:
@@ -231,6 +240,8 @@ class CudaRunner:
                     outcome.error = self._mask_errors.get(row) or self._explain(outcome.sequence, status)
             except REQUEST_ERRORS as error:
                 outcome.error = error
+            except torch.OutOfMemoryError:
+                outcome.error = MemoryError(scoring.OUT_OF_VRAM)
             if self._proposer is not None and outcome.proposal is not None and not outcome.proposal.from_lookup:
                 # The last draft was no input of the drafter.
                 kept_drafts = min(outcome.accepted, len(outcome.proposal.tokens) - 1)

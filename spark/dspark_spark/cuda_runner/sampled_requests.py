@@ -59,6 +59,7 @@ class SampledRequests:
         rows = []
         new_slots: list[int] = []
         new_tokens: list[int] = []
+        new_lengths = []
         for sequence, proposal in sampling:
             slot = sequence.slot
             length = len(sequence.tokens)
@@ -67,13 +68,15 @@ class SampledRequests:
                 known = self._update(sequence, known)
                 new_tokens += sequence.tokens[known.counted_tokens :]
                 new_slots += [slot] * (length - known.counted_tokens)
-            known.counted_tokens = length
+                new_lengths.append((known, length))
             paths.append(known.path)
             depth = len(proposal.tokens) if proposal else 0
             is_drafted = proposal is not None and proposal.is_pending
             rows.append((slot, sequence.round, length - 1, depth, length - sequence.prompt_length, is_drafted))
         if new_tokens:
             self._sampler.add_generated(new_slots, new_tokens)
+        for known, length in new_lengths:  # only now, since a step that runs out of VRAM is repeated
+            known.counted_tokens = length
         slots, rounds, anchor_positions, depths, generated_counts, drafted = np.array(rows, np.int64).reshape(-1, 6).T
         first_rows = (1 + depths).cumsum() - (1 + depths)
         records = self._sampler.describe(

@@ -16,6 +16,7 @@ from dspark_spark.cuda_runner.device_round import DeviceRound
 from dspark_spark.engine.step import EngineStep
 
 _NOT_FINITE = "the target's logits are not finite"
+OUT_OF_VRAM = "the GPU ran out of memory for this request's logits: the server needs a lower --gpu-memory-utilization"
 
 
 def score_outcomes(
@@ -33,7 +34,12 @@ def score_outcomes(
                 queries.append((row, token, params.logprobs, params.logprob_token_ids))
     if not queries:
         return
-    logprobs = iter(sampler.read_logprobs(round_.logits, *zip(*queries, strict=True)))
+    try:
+        logprobs = iter(sampler.read_logprobs(round_.logits, *zip(*queries, strict=True)))
+    except torch.OutOfMemoryError:
+        for outcome in scored:
+            outcome.error = MemoryError(OUT_OF_VRAM)
+        return
     for outcome in scored:
         request_logprobs = tuple(islice(logprobs, outcome.accepted + 1))
         if None in request_logprobs:
@@ -47,12 +53,15 @@ def score_prompts(step: EngineStep, round_: DeviceRound, sampler: DeviceSampler)
     for sequence, token_indices in step.batch.scored():
         start = sequence.computed
         count = len(token_indices)
-        logits = round_.compute_logits(
-            torch.arange(token_indices.start, token_indices.stop, device=round_.logits.device)
-        )
         next_tokens = sequence.request.prompt_ids[start + 1 : start + 1 + count]
         top_count = sequence.request.params.prompt_logprobs or 0
-        logprobs = sampler.read_logprobs(logits, range(count), next_tokens, [top_count] * count, [()] * count)
+        try:
+            indices = torch.arange(token_indices.start, token_indices.stop, device=round_.logits.device)
+            logits = round_.compute_logits(indices)
+            logprobs = sampler.read_logprobs(logits, range(count), next_tokens, [top_count] * count, [()] * count)
+        except torch.OutOfMemoryError:
+            step.fail_request(sequence, MemoryError(OUT_OF_VRAM))
+            continue
         if None in logprobs:
             step.fail_request(sequence, LogitsError(_NOT_FINITE))
         else:

@@ -46,9 +46,9 @@ class DraftRounds:
         model_runner: ModelRunner,
     ) -> None:
         self._drafts_in_round = model_runner.drafts_in_round
-        self._max_sampled_rows = model_runner.max_sampled_rows
+        self._model_runner = model_runner
         self._max_step_depth = DEPTH_MAX
-        """The most drafts of a request with which the current step stays within `_max_sampled_rows`."""
+        """The most drafts of a request with which the current step stays within the runner's `max_sampled_rows`."""
         self._lookup_settings = lookup_settings
         # A draft model may send fewer drafts than were asked for, so its drafts are counted when they arrive.
         self._counts_drafts_on_arrival = client is not None and client.reads_tokens
@@ -70,8 +70,8 @@ class DraftRounds:
         `joining` holds the requests that finish their prefill in this step. If speculation would be paused once they
         decode too, this step does not draft either.
         """
-        if self._max_sampled_rows is not None and decoding:
-            self._max_step_depth = (self._max_sampled_rows - len(joining)) // len(decoding) - 1
+        if (max_rows := self._model_runner.max_sampled_rows) is not None and decoding:
+            self._max_step_depth = (max_rows - len(joining)) // len(decoding) - 1
         depth_limits = {}
         lanes = []  # one for each request that can take a worker's drafts
         whole_batch = ForwardBatch([], [])

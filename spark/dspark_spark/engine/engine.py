@@ -94,7 +94,10 @@ QUIET_PUMP_INTERVAL_S = 0.1
 
 Only heartbeats need the poll then, and polling in every step takes up to 2 % of a small model's step.
 """
-OUT_OF_MEMORY_MESSAGE = "a forward pass ran out of memory: the server needs fewer --slots, or a smaller --max-context"
+OUT_OF_MEMORY_MESSAGE = (
+    "a forward pass ran out of memory: the server needs fewer --slots, or a smaller --max-context, "
+    "or on the engine cuda a lower --gpu-memory-utilization"
+)
 
 
 class Engine:

@@ -42,7 +42,7 @@ def test_every_command_names_each_of_its_options_and_no_other():
 
 def test_a_shared_option_stands_once_with_its_aliases_and_each_command_s_default():
     (line,) = [line for line in PAGE.splitlines() if "`--max-num-seqs`" in line]
-    assert line.startswith("- `--slots N` (1 to 256; default up to 8 as memory allows, and 16 on a worker): ")
+    assert line.startswith("- `--slots N` (1 to 256; default up to 8 as memory allows, up to 256 on the engine cuda, ")
     assert PAGE.count("`--speculative-draft-model-path`") == 1
     assert "[`--target`](#model-and-machine) (default `HuggingFaceTB/SmolLM2-360M" in section(PAGE, "dspark serve")
 

@@ -54,6 +54,13 @@ def test_the_pool_is_no_larger_than_the_slots_can_fill_or_the_user_asks():
     assert planned(80, kv_cache_tokens=100, max_context=100).shape == (8, 100, 100)
 
 
+def test_a_small_card_spends_little_on_buffers():
+    target = replace(TARGET, weight_bytes=6 * GIB, micro_batch_tokens=1024)
+    plan = planned(7.6, target=target)
+    assert plan.fits
+    assert gpu_gib(plan) - 6 - plan.pool_bytes / GIB < 1.1
+
+
 def test_slots_cost_little_context():
     assert planned(40, slots=64).shape.max_context == planned(40, slots=1).shape.max_context == 131072
 
@@ -72,8 +79,8 @@ def test_a_larger_card_never_gives_less_context_and_the_share_is_exceeded_only_f
 
 
 def test_a_requested_context_may_exceed_the_default_share_but_not_a_requested_share():
-    assert planned(24, max_context=40960).fits
-    plan = planned(24, max_context=40960, gpu_memory_utilization=0.9)
+    assert planned(24, max_context=49152).fits
+    plan = planned(24, max_context=49152, gpu_memory_utilization=0.9)
     assert not plan.fits
     assert plan.missing_gpu_bytes == pytest.approx(plan.peak_usage.gpu_bytes - 0.9 * 24 * GIB)
 
@@ -88,7 +95,7 @@ def test_a_drafter_inside_the_round_takes_its_part_of_every_page():
 
 @pytest.mark.parametrize("is_optional", [True, False])
 def test_only_an_optional_drafter_gives_way_to_the_context(is_optional):
-    plan = planned(23, server={"in_round_drafter": DRAFTER}, drafter=DrafterCost(is_optional=is_optional))
+    plan = planned(21, server={"in_round_drafter": DRAFTER}, drafter=DrafterCost(is_optional=is_optional))
     assert plan.fits
     assert plan.drafter_fallback is (DrafterFallback.PROMPT_LOOKUP if is_optional else None)
     assert (plan.shape.max_context >= 16384) == is_optional

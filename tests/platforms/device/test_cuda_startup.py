@@ -8,7 +8,8 @@ import torch
 
 from dspark.app.multi_model.fitting import TrialPlanner
 from dspark.app.options import llama_options
-from dspark.app.serving import default_device, model_setup, placement, verifier_setup, worker_setup
+from dspark.app.roles import default_device
+from dspark.app.serving import model_setup, placement, verifier_setup, worker_setup
 from dspark.errors import UserError
 from dspark.models.config import ModelConfigError
 from dspark.models.engines import register
@@ -161,10 +162,13 @@ def test_prompt_lookup_replaces_an_unnamed_drafter_that_fails_to_load(gpu, tiny_
 
 @pytest.mark.parametrize(
     ("capacity_gib", "options", "remedy"),
-    [(1, {}, ": lower --max-num-batched-tokens"), (80, {"gpu_memory_utilization": 0.01}, ": raise --gpu-memory-util")],
+    [(0.5, {}, ": lower --max-num-batched"), (50, {"gpu_memory_utilization": 0.01}, ": raise --gpu-memory-util")],
 )
 def test_a_lack_of_vram_is_refused_with_a_remedy(tiny_pair, capacity_gib, options, remedy):
-    with FakeCuda(capacity=capacity_gib * GIB), pytest.raises(UserError, match=f"needs 1.. GiB of VRAM .*{remedy}"):
+    with (
+        FakeCuda(capacity=int(capacity_gib * GIB)),
+        pytest.raises(UserError, match=f"needs 0.8 GiB of VRAM .*{remedy}"),
+    ):
         resolve(tiny_pair.target, {"method": "suffix"}, options=options)
 
 
@@ -209,9 +213,9 @@ def test_only_a_dense_model_that_fits_takes_the_gpu_by_default(tiny_pair, tmp_pa
         assert takes_gpu(tiny_pair.target)
         assert not takes_gpu(tiny_hybrid.write(tmp_path / "hybrid"))
         assert not takes_gpu("embedded")
-        gpu.memory += 7 * GIB
+        gpu.memory += 15 * GIB // 2
         assert not takes_gpu(tiny_pair.target)
-        assert "and 1.0 GiB are free" in " ".join(capsys.readouterr().out.split())
+        assert "and 0.5 GiB are free" in " ".join(capsys.readouterr().out.split())
         assert takes_gpu(tiny_pair.target, may_evict=True)
 
 
@@ -221,7 +225,7 @@ def test_a_gateway_evicts_a_model_only_when_the_vram_is_taken(tiny_pair):
         pair = planner.choose_pair(model_setup.describe(planner.options))
         assert pair.drafts_in_round
         assert planner.plan(pair).is_sufficient
-        gpu.memory += 7 * GIB
+        gpu.memory += 15 * GIB // 2
         assert not planner.plan(pair).is_sufficient
 
 

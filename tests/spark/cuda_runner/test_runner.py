@@ -2,11 +2,13 @@
 
 import sys
 from collections import Counter
+from functools import partial
 
 import pytest
 import torch
 
 from dspark.models.engines.on_cuda.paged_decoder import PagedDecoder
+from dspark.sampling.on_device.sampler import DeviceSampler
 from dspark.startup.speculative import PromptLookupSettings
 from tests.dspark.parallel.hard_requests import DRY, ODD_THEN_EVEN, PENALTIES, XTC
 from tests.lab.fake_cuda import FakeCuda
@@ -88,6 +90,18 @@ def test_a_model_that_drafts_for_itself_is_always_right(packed_pair):
     assert all(0 < reader.last.stats.accepted == reader.last.stats.verified for reader in readers)
 
 
+def test_a_hit_on_a_running_request_without_drafts_has_the_draft_models_entries(packed_pair):
+    rig = cuda_rig(packed_pair.target, packed_pair.target)
+    for network in rig.engine.core.cache.kv_cache.networks:
+        network.fill_(torch.nan)
+    undrafted = rig.ask([1, 2, 3], speculate=False, max_tokens=200)
+    while len(undrafted.ids) < 70:
+        rig.turns(1)
+    drafted = rig.answer([1, 2, 3, *undrafted.ids[:70], 7])
+    assert drafted.last.cached_tokens >= 64
+    assert 0 < drafted.last.stats.accepted == drafted.last.stats.verified
+
+
 @pytest.mark.parametrize("method", ["block", "standard"])
 @pytest.mark.parametrize("fields", [{}, {"top_n_sigma": 100.0}], ids=["device", "host"])
 def test_sampled_drafts_keep_the_distribution(packed_pair, sibling_pair, method, fields):
@@ -152,6 +166,33 @@ def test_lack_of_vram_ends_only_the_largest_request(packed_pair, monkeypatch):
     assert "ran out of memory" in large.last.error
 
 
+@pytest.mark.parametrize(
+    ("method", "fields"),
+    [
+        ("read_logprobs", {"logprobs": 1}),
+        ("read_logprobs", {"prompt_logprobs": 1}),
+        ("read_proposal_rows", DRY | {"temperature": 1.0, "lane": "ratio"}),
+        ("add_generated", {}),
+    ],
+)
+def test_lack_of_vram_in_the_sampler_changes_no_other_text(packed_pair, monkeypatch, method, fields):
+    rig = cuda_rig(packed_pair.target, packed_pair.drafter)
+    alternating = {"frequency_penalty": 100.0, "allowed_token_ids": (7, 8), "max_tokens": 10, "speculate": False}
+    wanted = rig.answer([1, 2, 3], **alternating).ids
+    small = rig.ask([1, 2, 3], **alternating)
+    rig.turns(3)
+
+    def fail_once(*arguments):
+        monkeypatch.undo()
+        raise torch.OutOfMemoryError("CUDA out of memory")
+
+    monkeypatch.setattr(DeviceSampler, method, fail_once)
+    large = rig.ask(range(50), **fields)
+    rig.finish(small, large)
+    assert small.ids == wanted
+    assert "--gpu-memory-utilization" in large.last.error
+
+
 def count_python_calls(function):
     """Count the calls of dspark's Python functions, apart from those that compute on the device or stand in for it."""
     calls = 0
@@ -193,3 +234,18 @@ def test_a_round_stays_on_the_device(gpu, drafting, requests, temperature):
         assert (counts.blocking, counts.pinned_allocations) == (1, 0)
         assert counts.bytes_down <= 256 * requests
         assert calls <= 3000
+
+
+def test_requests_with_one_system_prompt_start_together_and_each_costs_a_step_little(packed_pair):
+    """The pool holds the requests only because they share the prompt, so every step has to count that."""
+    system_prompt = [n % 250 for n in range(300)]
+    calls_by_slots = {}
+    for slots in 16, 64:
+        sizes = {"slots": slots, "max_context": 512, "max_num_batched_tokens": 1024, "kv_cache_tokens": 128 * slots}
+        rig = cuda_rig(packed_pair.target, **sizes)
+        rig.answer(system_prompt, max_tokens=1)
+        readers = [rig.ask([*system_prompt, n], max_tokens=20) for n in range(slots)]
+        rig.turns(2)
+        assert all(reader.ids for reader in readers)
+        calls_by_slots[slots] = count_python_calls(partial(rig.turns, 1))
+    assert calls_by_slots[64] < 4 * calls_by_slots[16]

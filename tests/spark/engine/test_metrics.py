@@ -163,6 +163,7 @@ def test_takeovers_and_recoveries_are_published_once() -> None:
 
 def test_version_names_every_worker() -> None:
     engine = SimpleNamespace(link=DraftPool([]), core=SimpleNamespace(max_context=8, drafter=None), on_delivered=[])
+    engine.core.model_runner = SimpleNamespace(drafts_in_round=False)
     engine.on_hang = []
     engine.settings = SimpleNamespace(slots=4)
     engine.outage = None

@@ -59,7 +59,7 @@ def test_a_pass_that_waits_for_pipeline_stages_is_reported_with_all_its_time(run
     """The watchdog counts hardly any of it, because each wait is progress."""
     durations_s = []
     runner.on_pass = lambda batch, duration_s: durations_s.append(duration_s)
-    runner._run_stage = lambda events: None
+    runner._run_stage = lambda events: StageOutput()
     with mock.patch.object(runner_module, "time", perf_counter_ns=iter([0, 40 * 10**9]).__next__):
         runner._run_pass()
     assert durations_s == [40]

@@ -19,13 +19,13 @@ from dspark.process.installation import packages
 MAX_HEAD_DIM = 256
 MIN_COMPUTE_CAPABILITY = (8, 0)
 """Ampere's, which is the first with bf16."""
+_LARGE_GPU_BYTES = 70 << 30
 
 
 class CudaEngine(TorchEngine):
     """The engine `cuda`. It reads the same files as the engine `torch`, and its weights take as much memory."""
 
     supports_tensor_parallel = False
-    default_prefill_chunk_tokens = 4096
 
     def __init__(self, source: TargetSource, options: ModelEngineOptions) -> None:
         super().__init__(source, options)
@@ -34,6 +34,8 @@ class CudaEngine(TorchEngine):
         is_for_this_machine = options.role == "verifier" and options.gpus is None
         if is_for_this_machine and (obstacle := find_gpu_obstacle(options.device)):
             raise self._refusal(obstacle)
+        # As in vLLM, a large GPU gets long prefill chunks. A small one lacks the VRAM, and would stall its streams.
+        self.default_prefill_chunk_tokens = 4096 if _count_vram_bytes(options) >= _LARGE_GPU_BYTES else 1024
         self.description = describe_paged_decoder(source.config)
         self.layout = f"{CUDA}, paged, torch {packages.torch_version()}"
 
@@ -58,6 +60,20 @@ class CudaEngine(TorchEngine):
         target = PagedTarget.load(self.source, device=options.device, max_positions=positions, threads=options.threads)
         self.kernels = target.kernels  # known only now, since kernels that fail their self-check are replaced
         return target
+
+
+def _count_vram_bytes(options: ModelEngineOptions) -> int:
+    """Return the memory of the GPU, or 0 if there is none. `check_device` reports that."""
+    if options.gpus:
+        return options.gpus[0].total
+    if options.gpus is not None or not packages.has("torch"):
+        return 0
+    import torch
+
+    try:
+        return int(torch.cuda.get_device_properties(torch.device(options.device)).total_memory)
+    except RuntimeError, AssertionError:
+        return 0
 
 
 def find_unsupported_feature(config: DecoderConfig) -> str | None:

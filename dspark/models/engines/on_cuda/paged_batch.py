@@ -4,7 +4,6 @@ So one CUDA graph serves every batch that is padded to its number of tokens, wha
 A *segment* is one request's new tokens, and a *slot* is its part of the KV cache.
 """
 
-from bisect import bisect_left
 from collections.abc import Sequence
 from typing import NamedTuple
 
@@ -16,17 +15,10 @@ from dspark.models.engines.on_cuda import attention_plan
 from dspark.models.engines.on_cuda.attention_plan import SPAN_TOKENS, HeadSizes, Int64s, count_within_groups
 from dspark.models.engines.on_cuda.mirror import MirroredTable
 from dspark.models.engines.on_cuda.paged_cache import PagedKVCache
-from dspark.models.engines.on_cuda.sizes import MAX_GRAPH_TOKENS
 from dspark.models.segments import Segment
 
 _ID, _POSITION, _SLOT, _FIRST_PART, _PART_COUNT, _TOKEN_WORDS = range(6)
 """The columns of a token, and then their number. `attention_plan` explains parts."""
-_PADDED_COUNTS = (1, 2, 4, 8, 16, 32, 48, 64, 96, 128, 192, 256, 384, MAX_GRAPH_TOKENS)
-
-
-def pad_count(count: int) -> int:
-    """Return the size of the CUDA graph for this many tokens or requests, or `count` if no graph is that large."""
-    return count if count > MAX_GRAPH_TOKENS else _PADDED_COUNTS[bisect_left(_PADDED_COUNTS, count)]
 
 
 class SegmentArrays(NamedTuple):

@@ -1,5 +1,6 @@
 """The sizes that the engine `cuda` and its memory plan share. This module does not import torch."""
 
+from bisect import bisect_left
 from copy import replace
 
 from dspark.models.config import DecoderConfig
@@ -12,13 +13,25 @@ MAX_GRAPH_TOKENS = 512
 LOOKAHEAD_TOKENS = 64
 """The positions beyond a sequence's known length that have pages already, for drafts and for results in flight."""
 
+_PADDED_COUNTS = (1, 2, 4, 8, 16, 32, 48, 64, 96, 128, 192, 256, 384, MAX_GRAPH_TOKENS)
+_SAMPLED_ROWS_PER_SLOT = 16
 _BF16_BYTES = 2
+
+
+def pad_count(count: int) -> int:
+    """Return the size of the CUDA graph for this many tokens or requests, or `count` if no graph is that large."""
+    return count if count > MAX_GRAPH_TOKENS else _PADDED_COUNTS[bisect_left(_PADDED_COUNTS, count)]
+
+
+def count_sampled_rows(slots: int) -> int:
+    """Return the most tokens of a step that can have logits. Drafts beyond them are not asked for."""
+    return min(pad_count(slots * _SAMPLED_ROWS_PER_SLOT + 1), MAX_GRAPH_TOKENS)
 
 
 def describe_paged_decoder(config: DecoderConfig) -> ModelDescription:
     """Describe a dense decoder in bf16 whose slots share the pages of one KV pool."""
     description = ModelDescription.of_decoder(config, _BF16_BYTES, compiled=False)
-    return replace(description, has_kv_pool=True, shares_cells=True, cuts_anywhere=True)
+    return replace(description, has_kv_pool=True, shares_cells=True, is_paged=True, cuts_anywhere=True)
 
 
 def count_activation_bytes(config: DecoderConfig) -> int:

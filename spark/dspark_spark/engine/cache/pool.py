@@ -54,12 +54,15 @@ class KVPool:
         self._shared_cells.cut(slot, length)
         self._model.free_slot(self._kv_cache, slot, length)
 
-    def share(self, source: int, slot: int, length: int) -> None:
-        """Replace the slot's contents with the first `length` cells of `source`, which takes no memory."""
+    def share(self, source: int, slot: int, length: int, shared_length: int) -> None:
+        """Replace the slot's contents with the first `length` cells of `source`, which takes no memory yet.
+
+        Only the first `shared_length` count as shared, since the others may be copied when the slot writes.
+        """
         self.shrink(slot, 0)
         self._model.copy_kv(self._kv_cache, source, slot, length)
         self.allocated[slot] = length
-        self._shared_cells.share(source, slot, length)
+        self._shared_cells.share(source, slot, shared_length)
 
     def detach(self, slot: int, length: int, shared_length: int) -> None:
         """Stop sharing cells after the first `shared_length`, because a new request is about to overwrite the slot.

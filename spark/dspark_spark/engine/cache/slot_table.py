@@ -106,7 +106,7 @@ class CachedSlotTable:
 
     def drop_slow_matches(self, matches: Matches) -> Matches:
         """Leave out the texts whose KV entries are still in transfer, where recomputing is faster than waiting."""
-        if not self._transfers.pending:
+        if not self._transfers.has_backlog:
             return matches
         locations = self.locate_texts()
         backlog_tokens = {text: self._transfers.count_backlog(locations[text], writing=False) for text in matches}
@@ -127,7 +127,7 @@ class CachedSlotTable:
 
     def fit_within(self, running: list[Sequence], limit_tokens: float) -> bool:
         """Return whether these running requests need at most this many KV entries."""
-        # Counting the shared entries takes time for each pair of requests, so it is done only if they matter.
+        # Counting the shared entries takes longer, so it is done only if they matter.
         unshared_tokens = sum([len(sequence.tokens) for sequence in running])
         return unshared_tokens <= limit_tokens or self.count_cells(running) <= limit_tokens
 
@@ -169,7 +169,7 @@ class CachedSlotTable:
 
     def find_cheapest_slot(self, slots: list[int]) -> int:
         """Return the first of these free slots with the lowest eviction cost, including the wait for its transfers."""
-        if not self.free[slots[0]].cached_tokens and not self._transfers.pending:
+        if not self.free[slots[0]].cached_tokens and not self._transfers.has_backlog:
             return slots[0]
         wait_costs = {
             slot: self._transfers.count_backlog(slot, writing=True) / COPIED_TOKENS_PER_COMPUTED_TOKEN for slot in slots

@@ -6,7 +6,7 @@ The prefix cache updates its index as if a transfer took no time, and queues a `
 *piece* of a few hundred tokens at a time, between forward passes, so that no stream stalls for a whole text.
 
 If the target `shares_cells`, slots can point to the same KV entries (*cells*). Most of a copy between slots is then
-replaced by a *link*, which shares the cells and takes neither time nor memory.
+replaced by a *link*, which shares the cells and takes neither time nor memory. A paged target links a whole copy.
 
 Invariants:
 
@@ -100,6 +100,11 @@ class TransferQueue:
     def busy(self) -> bool:
         return bool(self.pending or self._blocked or self._invalid_slots)
 
+    @property
+    def has_backlog(self) -> bool:
+        """Whether any pending transfer takes time, which links do not."""
+        return not all(transfer.is_link for transfer in self.pending)
+
     def count_shareable(self, length: int) -> int:
         """Count the cells of a hit of `length` tokens that two slots can share instead of copying them.
 
@@ -118,9 +123,13 @@ class TransferQueue:
 
     def add_kv(self, source: Location, destination: Location, length: int, after: Collection[KvTransfer] = ()) -> None:
         """Queue a transfer of the first `length` KV entries."""
-        linked_tokens = self.count_shareable(length) if isinstance(source, int) and isinstance(destination, int) else 0
+        linked_tokens = 0
+        if isinstance(source, int) and isinstance(destination, int):
+            linked_tokens = length if self._model.description.is_paged else self.count_shareable(length)
         if linked_tokens:
             self.pending.append(KvTransfer(source, destination, [range(linked_tokens)], is_link=True))
+            if linked_tokens == length:
+                return
         starts = range(linked_tokens, length, self.piece_tokens)
         pieces = [range(start, min(start + self.piece_tokens, length)) for start in starts]
         # A slot is filled from its start. A text is offloaded from its end, so that each piece frees memory.
@@ -237,7 +246,8 @@ class TransferQueue:
         if source == slot:
             self._pool.detach(slot, length, self.count_shareable(length))
         else:
-            self._pool.share(source, slot, length)
+            is_paged = self._model.description.is_paged
+            self._pool.share(source, slot, length, self.count_shareable(length) if is_paged else length)
         self.pending.remove(link)
 
     def _exceeds_slack(self) -> bool:

@@ -24,6 +24,8 @@ def test_it_counts_the_distinct_cells_of_any_slots_at_any_lengths(seed):
             shared.cut(slot, start)
         lengths = {slot: dice.randint(0, len(slots[slot])) for slot in dice.sample(range(5), dice.randint(1, 5))}
         assert shared.count(lengths) == len({cell for slot in lengths for cell in slots[slot][: lengths[slot]]})
+        others = {cell for other in lengths if other != source for cell in slots[other][: lengths[other]]}
+        assert shared.count_common(source, lengths) == len(others.intersection(slots[source]))
 
 
 def test_cells_after_a_gap_count_for_each_slot():
