@@ -73,12 +73,9 @@ class TrialPlanner:
         is_sufficient = not (loses_images or exceeds_ram or is_compromise(plan, self.options))
         return MemoryFit(is_sufficient, _peak_ram_bytes(plan), uses_vram)
 
-    def check_essential_fit(self, pair: ModelPair, *, is_memory_free: bool) -> None:
-        """Raise UserError unless the model fits with a context that a coding agent can use, or with the user's.
-
-        With `is_memory_free`, memory that is in use counts too.
-        """
-        free = memory.memory_for([pair.engine.footprint()], self.options.device, total=is_memory_free)
+    def check_essential_fit(self, pair: ModelPair) -> None:
+        """Raise UserError unless the model fits with a context that a coding agent can use, or with the user's."""
+        free = memory.memory_for([pair.engine.footprint()], self.options.device)
         _, plan = self._fit(pair, free)
         needed_gib = plan.peak_usage.gpu_bytes / GIB
         if not plan.fits:

@@ -5,7 +5,6 @@ Every other model stays where it would run without torch. That includes a GGUF, 
 
 from typing import TYPE_CHECKING
 
-from dspark.app.console import say
 from dspark.app.serving import model_setup, process_setup
 from dspark.errors import UserError
 from dspark.models.engines.engine import AUTO, AUTO_LAYERS, CUDA
@@ -21,13 +20,13 @@ def is_open(options: ModelOptions) -> bool:
     engine_options = process_setup.engine_options(options)
     # `--device cpu` and `--dtype` take away the automatic GPU layers.
     is_left_to_dspark = options.device == "cpu" and options.n_gpu_layers == AUTO_LAYERS
-    has_other_engine = options.engine not in (AUTO, CUDA) or engine_options.needs_llama or engine_options.needs_packed
+    has_other_engine = options.engine != AUTO or engine_options.needs_llama or engine_options.needs_packed
     has_other_format = options.dtype != "auto" or options.kv_cache_dtype != "auto"
     return is_left_to_dspark and not (has_other_engine or has_other_format) and packages.has_torch_for_gpu()
 
 
-def takes_gpu(planner: TrialPlanner, *, may_evict: bool) -> bool:
-    """Return whether the planner's model belongs on its GPU. With `may_evict`, other models would make room for it."""
+def takes_gpu(planner: TrialPlanner) -> bool:
+    """Return whether the engine `cuda` computes the planner's model. Raises UserError if the GPU cannot hold it now."""
     from dspark.targets.source import GgufSource, locate
 
     try:
@@ -38,9 +37,5 @@ def takes_gpu(planner: TrialPlanner, *, may_evict: bool) -> bool:
         return False  # a start on the CPU says what is wrong with the model, or serves it
     if target.engine.name != CUDA:
         return False
-    try:
-        planner.check_essential_fit(planner.choose_pair(target), is_memory_free=may_evict)
-    except UserError as error:
-        say(f"the model runs on the CPU, since the GPU does not take it: {error}")
-        return False
+    planner.check_essential_fit(planner.choose_pair(target))
     return True

@@ -16,6 +16,7 @@ from dspark.app.multi_model.options import ModelSection, MultiModelOptions, has_
 from dspark.app.options import binding, conflicts, file_options, help_pages, llama_options
 from dspark.app.serving import link_keys, placement
 from dspark.app.serving.placement import RankPlacement
+from dspark.models.engines.engine import CUDA
 from dspark.process.health import progress
 from dspark.startup.settings import (
     AnswerMemoryOptions,
@@ -196,7 +197,10 @@ def read_model_options(
     context: typer.Context, parsed_options: ModelOptions, model: str | None, *, is_worker: bool = False
 ) -> ModelOptions:
     """Complete the parsed options with the positional model name, and with defaults that depend on other options."""
-    options = llama_options.apply_defaults(parsed_options, binding.is_given(context, "device"), is_worker=is_worker)
+    is_device_given = binding.is_given(context, "device")
+    if parsed_options.engine == CUDA and not is_device_given:
+        parsed_options = replace(parsed_options, device="cuda")
+    options = llama_options.apply_defaults(parsed_options, is_device_given, is_worker=is_worker)
     has_default_cache = not is_worker and options.kv_cache_dtype == "auto"
     if has_default_cache and any(binding.is_given(context, name) for name in ModelOptions.KV_CACHE_TYPES):
         options = replace(options, kv_cache_dtype="f16")  # or the memory planner might choose int8 instead

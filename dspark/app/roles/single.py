@@ -32,6 +32,7 @@ from dspark.app.serving.local_worker import QUICKEST_SCHEME
 from dspark.app.serving.model_setup import ResolvedModel
 from dspark.app.serving.placement import RankPlacement
 from dspark.app.serving.verifier_setup import VerifierRunner
+from dspark.errors import UserError
 from dspark.models.config import EmbeddingModelError
 from dspark.models.engines.engine import AUTO, CUDA
 from dspark.models.files import kept_files
@@ -77,6 +78,7 @@ class ServerStartup:
         self.request = request
         self.model = request.model
         self.worker_count = 0 if options.workers_file else options.workers
+        self._gpu_obstacle: str | None = None
         self.shares_gpu = transport is not None  # a gateway or a script may load further models
         if options.parent_pid is not None:
             request.context.with_resource(lifetime.tie_to_parent(options.parent_pid))
@@ -131,10 +133,12 @@ class ServerStartup:
         if self._may_choose_gpu():
             # The default model has been given a quantization for the CPU.
             on_gpu = replace(self.rank_options, device="cuda", quantization=self.request.model.quantization)
-            is_gateway_model = self.request.options.gateway_model is not None
-            if default_device.takes_gpu(self.make_planner(on_gpu), may_evict=is_gateway_model):
-                head_start.cancel()
-                self.rank_options = on_gpu
+            try:
+                if default_device.takes_gpu(self.make_planner(on_gpu)):
+                    head_start.cancel()
+                    self.rank_options = on_gpu
+            except UserError as error:
+                self._gpu_obstacle = str(error)
 
     def make_planner(self, options: ModelOptions) -> TrialPlanner:
         """Return a planner of this server's memory with these options."""
@@ -156,7 +160,8 @@ class ServerStartup:
         """Return whether the device is left to this server. Ranks, replicas and guests must all compute alike."""
         request = self.request
         is_alone = request.place.size == 1 and request.options.replica_ram_bytes is None and not self._paired_machines
-        return is_alone and default_device.is_open(request.model)
+        needs_cpu_drafter = bool(self.verifier_options.drafting.draft_shortlist)
+        return is_alone and not needs_cpu_drafter and default_device.is_open(request.model)
 
     def _expects_worker_process(self) -> bool:
         """Return whether to start a worker before the drafter is chosen, so that it imports on a free core."""
@@ -240,7 +245,7 @@ class ServerStartup:
         if target is None:
             placed_options, target = describe_target(self.rank_options, place, paired_machines)
         split = paired_machines.fixed_split if paired_machines else None
-        unused_gpu.print_remark(placed_options, target.engine)
+        unused_gpu.print_remark(placed_options, target.engine, self._gpu_obstacle)
         return model_setup.resolve(
             placed_options,
             target,

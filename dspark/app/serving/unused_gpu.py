@@ -10,10 +10,14 @@ from dspark.process.hardware import nvidia
 from dspark.process.installation import packages
 from dspark.startup.settings import ModelOptions
 
+_UNUSED = "this machine's GPU is not used"
 
-def print_remark(options: ModelOptions, engine: ModelEngine | None = None) -> None:
-    """Print the `remark`, if there is one."""
-    if line := remark(options, engine):
+
+def print_remark(options: ModelOptions, engine: ModelEngine | None = None, obstacle: str | None = None) -> None:
+    """Print the `remark`, if there is one. An `obstacle` that has kept the model off the GPU replaces it."""
+    if obstacle:
+        say(f"{_UNUSED}: {obstacle}")
+    elif line := remark(options, engine):
         say(line)
 
 
@@ -39,7 +43,7 @@ def remark(options: ModelOptions, engine: ModelEngine | None) -> str | None:
         remedies = _torch_remedies()
         if can_use_llama:
             remedies.append(f"the engine {LLAMA} runs a GGUF on it, as {llama_install.GUIDE} shows")
-    return f"this machine's GPU is not used: {'; or '.join(remedies)}" if remedies else None
+    return f"{_UNUSED}: {'; or '.join(remedies)}" if remedies else None
 
 
 def _llama_remedy() -> str:

@@ -187,7 +187,7 @@ def make_planner(target, speculative):
     ("given", "is_open"),
     [
         ({}, True),
-        ({"engine": "cuda", "slots": 2}, True),
+        ({"slots": 2}, True),
         ({"device": "cpu"}, False),
         ({"device": "cuda:1"}, False),
         ({"engine": "packed"}, False),
@@ -205,18 +205,17 @@ def test_an_option_on_how_to_compute_keeps_a_server_off_the_gpu(monkeypatch, giv
     assert not default_device.is_open(options)
 
 
-def test_only_a_dense_model_that_fits_takes_the_gpu_by_default(tiny_pair, tmp_path, capsys):
-    def takes_gpu(target, may_evict=False):
-        return default_device.takes_gpu(make_planner(target, {"method": "suffix"}), may_evict=may_evict)
+def test_only_a_dense_model_that_fits_takes_the_gpu_by_default(tiny_pair, tmp_path):
+    def takes_gpu(target):
+        return default_device.takes_gpu(make_planner(target, {"method": "suffix"}))
 
     with FakeCuda(capacity=8 * GIB) as gpu:
         assert takes_gpu(tiny_pair.target)
         assert not takes_gpu(tiny_hybrid.write(tmp_path / "hybrid"))
         assert not takes_gpu("embedded")
         gpu.memory += 15 * GIB // 2
-        assert not takes_gpu(tiny_pair.target)
-        assert "and 0.5 GiB are free" in " ".join(capsys.readouterr().out.split())
-        assert takes_gpu(tiny_pair.target, may_evict=True)
+        with pytest.raises(UserError, match=r"needs 0\.8 GiB of VRAM, and 0\.5 GiB are free"):
+            takes_gpu(tiny_pair.target)
 
 
 def test_a_gateway_evicts_a_model_only_when_the_vram_is_taken(tiny_pair):

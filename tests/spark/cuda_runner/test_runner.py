@@ -249,3 +249,12 @@ def test_requests_with_one_system_prompt_start_together_and_each_costs_a_step_li
         assert all(reader.ids for reader in readers)
         calls_by_slots[slots] = count_python_calls(partial(rig.turns, 1))
     assert calls_by_slots[64] < 4 * calls_by_slots[16]
+
+
+def test_new_requests_do_not_queue_behind_the_offload_of_every_old_text(packed_pair):
+    rig = cuda_rig(packed_pair.target, slots=32, max_num_batched_tokens=4096, prefix_cache_gib=0.1)
+    rig.finish(*(rig.ask([n] * 100, max_tokens=1) for n in range(32)))
+    readers = [rig.ask([n] * 10, max_tokens=1) for n in range(32, 64)]
+    rig.turns(2)
+    assert 0 < len(rig.engine.core.cache.ram_tier.buffers) <= 4
+    assert sum(bool(reader.ids) for reader in readers) >= 28

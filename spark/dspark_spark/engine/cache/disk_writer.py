@@ -234,7 +234,7 @@ class DiskWriter:
 
     def _is_readable(self, source: _Source) -> bool:
         """Return whether no transfer is still filling the source."""
-        return isinstance(source, list) or not self._cache.transfers.count_backlog(source, writing=False)
+        return isinstance(source, list) or not self._cache.transfers.count_backlogs(writing=False)[source]
 
     def _start_write(self, text: CachedText, file: PrefixFile, source: _Source, used_ns: int) -> bool:
         """Hand a file to the writing thread. Return False if there is no memory for its content."""

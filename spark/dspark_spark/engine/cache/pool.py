@@ -40,8 +40,10 @@ class KVPool:
 
     def shortfall(self, needed_tokens: list[int]) -> int:
         """Return how many KV entries must be freed before every slot can hold its `needed_tokens`."""
-        total = self._count_distinct(map(max, self.allocated, needed_tokens, strict=True))
-        return int(max(0, total - self.capacity_tokens))
+        lengths = list(map(max, self.allocated, needed_tokens, strict=True))
+        if sum(lengths) <= self.capacity_tokens:
+            return 0
+        return int(max(0, self._count_distinct(lengths) - self.capacity_tokens))
 
     def grow(self, slot: int, length: int) -> None:
         """Record that the slot occupies at least `length` entries. The capacity is not checked."""

@@ -33,6 +33,9 @@ MAX_OFFLOADED_TEXTS = 256
 """The limit on the number of texts, which exists because every new request is compared with each of them."""
 MAX_COPIED_PER_UNIQUE_TOKEN = 64
 """A text is offloaded only if at least one in this many of its tokens is unique. Otherwise recomputing is cheaper."""
+MAX_QUEUED_COPIES = 4
+"""A paged target offloads no text behind this many copies. Its hundreds of slots can change hands faster than their
+texts can be copied, and each new request waits for the copy out of its slot."""
 SCORES_DIVISOR = 8
 """The logprobs of prompts take at most one part in this many of the tier. They are useless without KV entries."""
 
@@ -137,7 +140,9 @@ class RamTier:
             pinned: a text of this tier that is about to be restored, and must not be evicted.
             keep_tokens: the leading tokens that stay in the slot, unless more than that can be offloaded.
         """
-        if self.capacity_bytes and text.cached_tokens and self._model.description.saves_prefixes:
+        target = self._model.description
+        is_congested = target.is_paged and self._transfers.count_copies() >= MAX_QUEUED_COPIES
+        if self.capacity_bytes and text.cached_tokens and target.saves_prefixes and not is_congested:
             fitting_tokens = self._count_fitting_tokens(text, pinned)
             if fitting_tokens < text.cached_tokens:
                 self._index.evict(text, max(fitting_tokens, keep_tokens))

@@ -106,10 +106,10 @@ class CachedSlotTable:
 
     def drop_slow_matches(self, matches: Matches) -> Matches:
         """Leave out the texts whose KV entries are still in transfer, where recomputing is faster than waiting."""
-        if not self._transfers.has_backlog:
+        if not (backlogs := self._transfers.count_backlogs(writing=False)):
             return matches
         locations = self.locate_texts()
-        backlog_tokens = {text: self._transfers.count_backlog(locations[text], writing=False) for text in matches}
+        backlog_tokens = {text: backlogs[locations[text]] for text in matches}
         hits = {text: self._index.longest_hit(text, common + BLOCK - 1) for text, common in matches.items()}
         immediate_hit = max((hits[text] for text in matches if not backlog_tokens[text]), default=0)
         fast_matches = {}
@@ -157,7 +157,8 @@ class CachedSlotTable:
         while (excess_tokens := self._count_excess(running_tokens)) > 0:
             self.index_running()
             occupied_slots = [slot for slot, text in self.free.items() if text.kv_tokens]
-            idle_slots = [slot for slot in occupied_slots if not self._transfers.count_backlog(slot, writing=True)]
+            backlogs = self._transfers.count_backlogs(writing=True)
+            idle_slots = [slot for slot in occupied_slots if not backlogs[slot]]
             slot = self.find_cheapest_slot(idle_slots or occupied_slots)
             text = self.free[slot]
             keep_tokens = max(0, text.kv_tokens - int(excess_tokens))
@@ -169,11 +170,10 @@ class CachedSlotTable:
 
     def find_cheapest_slot(self, slots: list[int]) -> int:
         """Return the first of these free slots with the lowest eviction cost, including the wait for its transfers."""
-        if not self.free[slots[0]].cached_tokens and not self._transfers.has_backlog:
+        backlogs = self._transfers.count_backlogs(writing=True)
+        if not self.free[slots[0]].cached_tokens and not backlogs[slots[0]]:
             return slots[0]
-        wait_costs = {
-            slot: self._transfers.count_backlog(slot, writing=True) / COPIED_TOKENS_PER_COMPUTED_TOKEN for slot in slots
-        }
+        wait_costs = {slot: backlogs[slot] / COPIED_TOKENS_PER_COMPUTED_TOKEN for slot in slots}
         return min(slots, key=lambda slot: self._index.eviction_cost(self.free[slot]) + wait_costs[slot])
 
     def mark_empty(self, slot: int) -> None:

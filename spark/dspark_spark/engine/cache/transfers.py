@@ -19,6 +19,7 @@ Invariants:
 """
 
 import itertools
+from collections import Counter
 from collections.abc import Collection
 from typing import Any, cast
 
@@ -74,8 +75,23 @@ class KvTransfer(Struct, eq=False):
     def touches(self, location: Location) -> bool:
         return location in (self.source, self.destination)
 
-    def depends_on(self, earlier: KvTransfer) -> bool:
-        return earlier.touches(self.destination) or self.source == earlier.destination or earlier in self.after
+
+class _Queued:
+    """The transfers before some place in the queue, by which those from there on must wait."""
+
+    def __init__(self) -> None:
+        self._transfers: set[KvTransfer] = set()
+        self._read: set[Location] = set()
+        self._written: set[Location] = set()
+
+    def add(self, transfer: KvTransfer) -> None:
+        self._transfers.add(transfer)
+        self._read.add(transfer.source)
+        self._written.add(transfer.destination)
+
+    def holds_up(self, later: KvTransfer) -> bool:
+        is_overwriting = later.destination in self._read or later.destination in self._written
+        return is_overwriting or later.source in self._written or not self._transfers.isdisjoint(later.after)
 
 
 class TransferQueue:
@@ -99,11 +115,6 @@ class TransferQueue:
     @property
     def busy(self) -> bool:
         return bool(self.pending or self._blocked or self._invalid_slots)
-
-    @property
-    def has_backlog(self) -> bool:
-        """Whether any pending transfer takes time, which links do not."""
-        return not all(transfer.is_link for transfer in self.pending)
 
     def count_shareable(self, length: int) -> int:
         """Count the cells of a hit of `length` tokens that two slots can share instead of copying them.
@@ -173,15 +184,20 @@ class TransferQueue:
         """Stop blocking the slot. Its transfers, if any are left, go on."""
         self._blocked.pop(slot, None)
 
-    def count_backlog(self, location: Location, *, writing: bool) -> int:
-        """Count the tokens that must be copied before the location can be read or, with `writing`, overwritten."""
-        return sum(
-            len(piece)
-            for transfer in self.pending
-            if not transfer.is_link
-            if transfer.destination == location or (writing and transfer.source == location)
-            for piece in transfer.pieces
-        )
+    def count_backlogs(self, *, writing: bool) -> Counter[Location]:
+        """Count the tokens that must be copied before each location can be read or, with `writing`, overwritten."""
+        backlogs: Counter[Location] = Counter()
+        for transfer in self.pending:
+            if not transfer.is_link:
+                token_count = sum(map(len, transfer.pieces))
+                backlogs[transfer.destination] += token_count
+                if writing:
+                    backlogs[transfer.source] += token_count
+        return backlogs
+
+    def count_copies(self) -> int:
+        """Count the pending transfers that take time, which links do not."""
+        return sum(not transfer.is_link for transfer in self.pending)
 
     def advance(self, needed_tokens: list[int], has_time: bool) -> set[Location]:
         """Free memory, unblock requests, and copy up to `piece_tokens`.
@@ -233,10 +249,14 @@ class TransferQueue:
     def _make_links(self) -> set[Location]:
         """Carry out the links that wait for no earlier transfer. Return the locations that are lost."""
         lost: set[Location] = set()
-        for link in [transfer for transfer in self.pending if transfer.is_link]:
-            is_due = link in self.pending and not any(map(link.depends_on, self.pending[: self.pending.index(link)]))
-            if is_due and not try_kv_transfer(self._make_link, link):
-                lost |= self._fail(link)
+        earlier = _Queued()
+        for transfer in list(self.pending):
+            if lost and transfer not in self.pending:
+                continue
+            if not transfer.is_link or earlier.holds_up(transfer):
+                earlier.add(transfer)
+            elif not try_kv_transfer(self._make_link, transfer):
+                lost |= self._fail(transfer)
         return lost
 
     def _make_link(self, link: KvTransfer) -> None:
@@ -314,11 +334,12 @@ class TransferQueue:
 
         While the pool is over its capacity, the `pinning` transfers go first.
         """
-        runnable = [
-            transfer
-            for index, transfer in enumerate(self.pending)
-            if not any(map(transfer.depends_on, self.pending[:index])) and self._next_piece_fits(transfer)
-        ]
+        runnable = []
+        earlier = _Queued()
+        for transfer in self.pending:
+            if not earlier.holds_up(transfer) and self._next_piece_fits(transfer):
+                runnable.append(transfer)
+            earlier.add(transfer)
         if self._pool.exceeds(self._pool.capacity_tokens):
             runnable = [transfer for transfer in runnable if transfer in pinning] or runnable
         return min(runnable, key=lambda transfer: transfer.last_served, default=None)

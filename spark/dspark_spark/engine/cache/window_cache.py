@@ -56,7 +56,7 @@ class WindowCache(StateCache):
                 continue
             taps = self.index.copy_last_taps(cached_text, hit)  # hidden states for the drafter
             slot = slots.get(cached_text)
-            is_ring_filled = slot is not None and not self.transfers.count_backlog(slot, writing=False)
+            is_ring_filled = slot is not None and not self.transfers.count_backlogs(writing=False)[slot]
             if slot is not None and is_ring_filled and hit in model.starts(self.kv_cache, slot):
                 ring_state = CachedState(hit, slot, copied_windows.get((cached_text, hit)), taps)
                 transient_states.append((cached_text, ring_state))
