@@ -5,7 +5,6 @@ from collections.abc import Mapping
 from typing import Any
 
 from dspark.app.options import aliases, ignored_options
-from dspark.process.installation import packages
 
 _SERVER_OPTIONS = ("host", "port", "api_key", "api_key_file", "no_api_key", "allowed_host", "allowed_origins", "detach")
 _PAIRING_OPTIONS = ("invite", "join_listen", "lenders", "compute")
@@ -35,15 +34,11 @@ def to_engine_options(keywords: Mapping[str, Any]) -> dict[str, Any]:
     return options
 
 
-def _may_use_gpu(device: object) -> bool:
-    return packages.has_torch_for_gpu() if device is None else str(device).startswith("cuda")
-
-
 def _reason_to_ignore(name: str, given: Mapping[str, Any]) -> str | None:
     value = str(given[name])
     if name == "tokenizer" and value == str(given.get("model")):
         return "the model's own is always used"
-    if name == "gpu_memory_utilization" and not _may_use_gpu(given.get("device")):
+    if name == "gpu_memory_utilization" and not str(given.get("device")).startswith("cuda"):
         return ignored_options.NO_FIXED_SHARE
     if name == "requests_per_minute":
         return "an LLM has no other callers to protect"

@@ -54,7 +54,7 @@ def plan_for_machine(
             options = replace(options, engine=LLAMA)
         else:
             options = replace(options, device="cuda")
-            say("warning: the plan is for --device cuda, which only a dense model that fits gets by default")
+            say("warning: a directory runs on a GPU only with --device cuda, and the plan is for that")
     elif options.engine == CUDA:
         options = replace(options, device="cuda")
     options = llama_options.apply_defaults(options, device_is_given=False)

@@ -54,9 +54,7 @@ def offer_installation(options: ModelOptions) -> ModelOptions:
         return options
     if options.device != "cpu":
         return options
-    print(
-        "This start uses the GPU. So will later ones for a dense model, and else with --device cuda.", file=sys.stderr
-    )
+    print("This start uses the GPU. For later ones, give --device cuda.", file=sys.stderr)
     return replace(options, device="cuda")
 
 

@@ -2,7 +2,7 @@
 
 This runs in the new model's process under a multi-model server, which evicts other models until the answer is yes. A
 model fits only if its plan is no *compromise*, such as a short context or layers off the GPU. A `ModelPair` is a model
-with its drafter. `default_device` asks the same planner whether a model fits the GPU.
+with its drafter.
 """
 
 from copy import replace
@@ -19,7 +19,7 @@ from dspark.startup.drafter_choice import CompanionTerms
 from dspark.startup.layout import PREFERRED_CONTEXT_TOKENS
 from dspark.startup.memory_use import GIB, MemoryAmount
 from dspark.startup.pair import ModelPair
-from dspark.startup.plan import ESSENTIAL_CONTEXT_TOKENS, ContextLimit, MemoryPlan
+from dspark.startup.plan import ContextLimit, MemoryPlan
 from dspark.startup.request import AUTO
 from dspark.startup.settings import ModelOptions
 from dspark.startup.worker_origin import WorkerOrigin
@@ -72,16 +72,6 @@ class TrialPlanner:
         exceeds_ram = plan.peak_usage.host_bytes > host_memory.free_bytes()
         is_sufficient = not (loses_images or exceeds_ram or is_compromise(plan, self.options))
         return MemoryFit(is_sufficient, _peak_ram_bytes(plan), uses_vram)
-
-    def check_essential_fit(self, pair: ModelPair) -> None:
-        """Raise UserError unless the model fits with a context that a coding agent can use, or with the user's."""
-        free = memory.memory_for([pair.engine.footprint()], self.options.device)
-        _, plan = self._fit(pair, free)
-        needed_gib = plan.peak_usage.gpu_bytes / GIB
-        if not plan.fits:
-            raise UserError(f"it needs {needed_gib:.1f} GiB of VRAM, and {free.gpu_bytes / GIB:.1f} GiB are free")
-        if plan.context.limited_by is ContextLimit.MEMORY and plan.shape.max_context < ESSENTIAL_CONTEXT_TOKENS:
-            raise UserError(f"the VRAM holds a context of only {plan.shape.max_context:,} tokens")
 
     def choose_pair(self, target: DescribedTarget) -> ModelPair:
         """Choose the target's drafter and image encoder."""

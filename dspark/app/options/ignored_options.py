@@ -11,7 +11,7 @@ from dataclasses import dataclass
 
 GPU_MEMORY_UTILIZATION = "--gpu-memory-utilization"
 """The flag that a server obeys on the engine `cuda`. A worker ignores it, and so does an LLM on a CPU."""
-NO_FIXED_SHARE = "only a server on the engine cuda reserves a share of the memory: --kv-cache-tokens sizes the KV cache"
+NO_FIXED_SHARE = "only a server with --device cuda reserves a share of the memory: --kv-cache-tokens sizes the KV cache"
 """The reason why they do."""
 _BOOLEANS = {**dict.fromkeys(("true", "yes", "on", "1"), True), **dict.fromkeys(("false", "no", "off", "0"), False)}
 

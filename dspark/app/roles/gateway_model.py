@@ -8,7 +8,7 @@ from contextlib import suppress
 from copy import replace
 
 from dspark.app.multi_model import gateway_link
-from dspark.app.multi_model.fitting import MemoryFit
+from dspark.app.multi_model.fitting import MemoryFit, TrialPlanner
 from dspark.app.roles import single
 from dspark.app.roles.request import ServeRequest
 from dspark.app.serving import model_setup, start_checks
@@ -50,7 +50,16 @@ def _serve_embeddings(startup: single.ServerStartup, gateway: gateway_link.Gatew
 
 def _wait_for_memory(startup: single.ServerStartup, gateway: gateway_link.GatewayLink) -> DescribedTarget:
     """Run the start-up checks, plan the memory whenever the gateway asks, and return the target of the last plan."""
-    planner = startup.make_planner(startup.rank_options)
+    planner = TrialPlanner(
+        options=startup.rank_options,
+        speculative=startup.request.speculative,
+        place=startup.request.place,
+        workers=startup.worker_count,
+        names_workers=startup.verifier_options.has_user_workers,
+        draft_shortlist=startup.verifier_options.drafting.draft_shortlist,
+        draft_block_size=startup.verifier_options.drafting.draft_block_size,
+        worker_only_option=startup.verifier_options.worker_only_option,
+    )
     target: DescribedTarget | None = None
 
     def plan() -> MemoryFit:

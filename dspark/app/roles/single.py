@@ -14,7 +14,7 @@ from dspark import system
 from dspark.app import console
 from dspark.app.installing import offer
 from dspark.app.instances import head_start, lifetime, loaded_model
-from dspark.app.roles import default_device, public
+from dspark.app.roles import public
 from dspark.app.roles.request import ServeRequest
 from dspark.app.serving import (
     cores,
@@ -32,7 +32,6 @@ from dspark.app.serving.local_worker import QUICKEST_SCHEME
 from dspark.app.serving.model_setup import ResolvedModel
 from dspark.app.serving.placement import RankPlacement
 from dspark.app.serving.verifier_setup import VerifierRunner
-from dspark.errors import UserError
 from dspark.models.config import EmbeddingModelError
 from dspark.models.engines.engine import AUTO, CUDA
 from dspark.models.files import kept_files
@@ -51,7 +50,6 @@ from dspark.startup.worker_origin import WorkerOrigin
 from dspark_proto.transports.endpoint import PLAIN_IPC, completed
 
 if TYPE_CHECKING:
-    from dspark.app.multi_model.fitting import TrialPlanner
     from dspark.app.pairing.paired_machines import PairedMachines
     from dspark.app.serving.embedding_server import EmbeddingServer
     from dspark.app.serving.split_server import PartSource
@@ -78,7 +76,6 @@ class ServerStartup:
         self.request = request
         self.model = request.model
         self.worker_count = 0 if options.workers_file else options.workers
-        self._gpu_obstacle: str | None = None
         self.shares_gpu = transport is not None  # a gateway or a script may load further models
         if options.parent_pid is not None:
             request.context.with_resource(lifetime.tie_to_parent(options.parent_pid))
@@ -122,46 +119,11 @@ class ServerStartup:
         self.endpoint = replace(self.endpoint, http=http)
 
     def configure_process(self) -> None:
-        """Set the thread counts, and choose the device if the user has not.
-
-        The ranks divide the cores. A worker gets all cores, since the ranks wait for it.
-        """
+        """Set the thread counts. The ranks divide the cores. A worker gets all cores, since the ranks wait for it."""
         self.rank_options = self.request.place.options_for_rank(self.model)
         process_setup.prepare(self.rank_options)
         http = self.endpoint.http
         endpoints.check_sampling_options(http.generation_config, http.override_generation_config)
-        if self._may_choose_gpu():
-            # The default model has been given a quantization for the CPU.
-            on_gpu = replace(self.rank_options, device="cuda", quantization=self.request.model.quantization)
-            try:
-                if default_device.takes_gpu(self.make_planner(on_gpu)):
-                    head_start.cancel()
-                    self.rank_options = on_gpu
-            except UserError as error:
-                self._gpu_obstacle = str(error)
-
-    def make_planner(self, options: ModelOptions) -> TrialPlanner:
-        """Return a planner of this server's memory with these options."""
-        from dspark.app.multi_model.fitting import TrialPlanner
-
-        verifier_options = self.verifier_options
-        return TrialPlanner(
-            options=options,
-            speculative=self.request.speculative,
-            place=self.request.place,
-            workers=self.worker_count,
-            names_workers=verifier_options.has_user_workers,
-            draft_shortlist=verifier_options.drafting.draft_shortlist,
-            draft_block_size=verifier_options.drafting.draft_block_size,
-            worker_only_option=verifier_options.worker_only_option,
-        )
-
-    def _may_choose_gpu(self) -> bool:
-        """Return whether the device is left to this server. Ranks, replicas and guests must all compute alike."""
-        request = self.request
-        is_alone = request.place.size == 1 and request.options.replica_ram_bytes is None and not self._paired_machines
-        needs_cpu_drafter = bool(self.verifier_options.drafting.draft_shortlist)
-        return is_alone and not needs_cpu_drafter and default_device.is_open(request.model)
 
     def _expects_worker_process(self) -> bool:
         """Return whether to start a worker before the drafter is chosen, so that it imports on a free core."""
@@ -245,7 +207,7 @@ class ServerStartup:
         if target is None:
             placed_options, target = describe_target(self.rank_options, place, paired_machines)
         split = paired_machines.fixed_split if paired_machines else None
-        unused_gpu.print_remark(placed_options, target.engine, self._gpu_obstacle)
+        unused_gpu.print_remark(placed_options, target.engine)
         return model_setup.resolve(
             placed_options,
             target,

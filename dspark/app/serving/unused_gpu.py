@@ -1,6 +1,6 @@
 """Tells the user when a model runs on the CPU although the machine has a GPU. It avoids the slow import of torch.
 
-An *engine* is the backend that computes a model. The engines llama.cpp (`LLAMA`), cuda and torch can use a GPU.
+An *engine* is the backend that computes a model. Only the engines llama.cpp (`LLAMA`) and torch can use a GPU.
 """
 
 from dspark.app.console import say
@@ -10,14 +10,10 @@ from dspark.process.hardware import nvidia
 from dspark.process.installation import packages
 from dspark.startup.settings import ModelOptions
 
-_UNUSED = "this machine's GPU is not used"
 
-
-def print_remark(options: ModelOptions, engine: ModelEngine | None = None, obstacle: str | None = None) -> None:
-    """Print the `remark`, if there is one. An `obstacle` that has kept the model off the GPU replaces it."""
-    if obstacle:
-        say(f"{_UNUSED}: {obstacle}")
-    elif line := remark(options, engine):
+def print_remark(options: ModelOptions, engine: ModelEngine | None = None) -> None:
+    """Print the `remark`, if there is one."""
+    if line := remark(options, engine):
         say(line)
 
 
@@ -43,7 +39,7 @@ def remark(options: ModelOptions, engine: ModelEngine | None) -> str | None:
         remedies = _torch_remedies()
         if can_use_llama:
             remedies.append(f"the engine {LLAMA} runs a GGUF on it, as {llama_install.GUIDE} shows")
-    return f"{_UNUSED}: {'; or '.join(remedies)}" if remedies else None
+    return f"this machine's GPU is not used: {'; or '.join(remedies)}" if remedies else None
 
 
 def _llama_remedy() -> str:
@@ -65,6 +61,7 @@ def explain_missing_gpu() -> str:
 def _torch_remedies() -> list[str]:
     if not nvidia.has_visible_gpu():
         return []
-    if packages.has_torch_for_gpu():
-        return ["--device cuda runs on it"]
-    return [f"run `{packages.install_remedy('torch')}`"]
+    version = packages.torch_version()
+    if version is None or version.endswith("+cpu"):
+        return [f"run `{packages.install_remedy('torch')}`, then give --device cuda"]
+    return ["--device cuda runs on it"]

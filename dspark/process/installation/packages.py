@@ -29,12 +29,6 @@ def torch_version() -> str | None:
     return metadata.version("torch") if has("torch") else None
 
 
-def has_torch_for_gpu() -> bool:
-    """Return whether torch is a build for CUDA, and this process may use an NVIDIA GPU."""
-    version = torch_version()
-    return version is not None and not version.endswith("+cpu") and nvidia.has_visible_gpu()
-
-
 def quote_command(words: Sequence[str]) -> str:
     """Quote a command for the user's shell. Windows' shells have no single quotes, and also interpret < and >."""
     if system.IS_POSIX:

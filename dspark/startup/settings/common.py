@@ -174,8 +174,8 @@ Device = Annotated[
     str,
     typer.Option(
         callback=validate_device,
-        help="Where to compute: 'cpu', 'cuda', or one GPU such as 'cuda:1'. A server that is given none takes the GPU "
-        "for a GGUF if llama.cpp can, and for dense safetensors if torch for CUDA is installed and they fit.",
+        help="Where to compute: 'cpu', 'cuda', or one GPU such as 'cuda:1'. A server that is given none may run a GGUF "
+        "on llama.cpp's GPUs.",
     ),
 ]
 Engine = Annotated[

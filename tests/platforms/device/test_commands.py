@@ -8,7 +8,6 @@ import urllib.request
 
 import pytest
 
-from dspark.bench.streamed_completions import read_metrics
 from dspark.random_models.tiny_pair import write_target
 from tests.conftest import run_endpoint
 from tests.lab.fake_cuda import REPORT
@@ -47,27 +46,6 @@ def test_two_ranks_and_their_worker_serve_the_text_of_the_cpu(tiny_pair):
     assert [text] == on_cpu
     assert process.returncode == 0
     assert sum(report["launches"] > 0 and report["peak"] > 0 for report in reports(log)) >= 2, log
-
-
-def test_a_server_takes_the_gpu_unasked_and_accepts_drafts(tiny_pair, tmp_path, monkeypatch):
-    (tmp_path / "nvidia-smi").write_text("#!/bin/sh\necho '0, GPU-1, 16384, 16000'\n")
-    (tmp_path / "nvidia-smi").chmod(0o755)
-    (tmp_path / "torch-2.16.0.dist-info").mkdir()  # a build for CUDA, whichever is installed
-    (tmp_path / "torch-2.16.0.dist-info" / "METADATA").write_text("Name: torch\nVersion: 2.16.0\n")
-    monkeypatch.setenv("PATH", str(tmp_path), prepend=":")
-    monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=":")
-    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "0")
-    options = ["--drafter", str(tiny_pair.drafter), "--fixed-depth", "--port", "0", "--slots", "2", "--threads", "1"]
-    process, ready = until_ready([*ON_STAND_IN, "serve", str(tiny_pair.target), *options], "ready: ")
-    url = ready.split()[1]
-    try:
-        completion(url, "target")
-        with urllib.request.urlopen(f"{url}/version", timeout=60) as response:
-            assert json.load(response)["engine"]["engine"] == "cuda"
-        assert read_metrics(url).total("spec_decode_num_accepted_tokens_total") > 0
-    finally:
-        process.send_signal(signal.SIGTERM)
-        process.communicate(timeout=120)
 
 
 @pytest.mark.slow

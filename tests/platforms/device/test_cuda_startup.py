@@ -7,14 +7,11 @@ import pytest
 import torch
 
 from dspark.app.multi_model.fitting import TrialPlanner
-from dspark.app.options import llama_options
-from dspark.app.roles import default_device
 from dspark.app.serving import model_setup, placement, verifier_setup, worker_setup
 from dspark.errors import UserError
 from dspark.models.config import ModelConfigError
 from dspark.models.engines import register
 from dspark.models.engines.engine import ModelEngineOptions
-from dspark.process.installation import packages
 from dspark.random_models import tiny_hybrid
 from dspark.random_models.tiny_pair import write_noisy_copy
 from dspark.startup.settings import (
@@ -181,41 +178,6 @@ def make_planner(target, speculative):
         names_workers=False,
         draft_shortlist=None,
     )
-
-
-@pytest.mark.parametrize(
-    ("given", "is_open"),
-    [
-        ({}, True),
-        ({"slots": 2}, True),
-        ({"device": "cpu"}, False),
-        ({"device": "cuda:1"}, False),
-        ({"engine": "packed"}, False),
-        ({"dtype": "bf16", "n_gpu_layers": -1}, False),
-        ({"quantization": "int8"}, False),
-        ({"kv_cache_dtype": "f16"}, False),
-        ({"n_gpu_layers": 12}, False),
-    ],
-)
-def test_an_option_on_how_to_compute_keeps_a_server_off_the_gpu(monkeypatch, given, is_open):
-    options = llama_options.apply_defaults(ModelOptions(**given), "device" in given)
-    monkeypatch.setattr(packages, "has_torch_for_gpu", lambda: True)
-    assert default_device.is_open(options) == is_open
-    monkeypatch.setattr(packages, "has_torch_for_gpu", lambda: False)
-    assert not default_device.is_open(options)
-
-
-def test_only_a_dense_model_that_fits_takes_the_gpu_by_default(tiny_pair, tmp_path):
-    def takes_gpu(target):
-        return default_device.takes_gpu(make_planner(target, {"method": "suffix"}))
-
-    with FakeCuda(capacity=8 * GIB) as gpu:
-        assert takes_gpu(tiny_pair.target)
-        assert not takes_gpu(tiny_hybrid.write(tmp_path / "hybrid"))
-        assert not takes_gpu("embedded")
-        gpu.memory += 15 * GIB // 2
-        with pytest.raises(UserError, match=r"needs 0\.8 GiB of VRAM, and 0\.5 GiB are free"):
-            takes_gpu(tiny_pair.target)
 
 
 def test_a_gateway_evicts_a_model_only_when_the_vram_is_taken(tiny_pair):
