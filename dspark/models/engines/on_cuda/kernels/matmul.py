@@ -46,7 +46,7 @@ HOPPER_TILES = (
     Tile(16, 64, 128, warps=4, stages=5, is_transposed=True),
     Tile(16, 32, 256, warps=2, stages=5, is_transposed=True),
 )
-"""The tiles that were fastest on an H200 at Qwen3-8B's sizes, from the largest to the smallest."""
+"""The tiles for Hopper, largest first. In a like kernel, they were the fastest on an H200 at Qwen3-8B's sizes."""
 SMALL_TILES = (
     Tile(128, 128, 64, warps=8, stages=3),
     Tile(64, 64, 64, warps=4, stages=4),
