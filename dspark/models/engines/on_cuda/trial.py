@@ -52,7 +52,7 @@ def choose_operators(device: torch.device, config: DecoderConfig) -> PagedOperat
     logger.info("checking the GPU's kernels, which a first start has to compile")
     if fault := find_kernel_fault(device, config):
         logger.warning(
-            "the model runs on plain torch, which is several times slower, and where drafts and other requests can "
+            "the model runs on plain torch, which is slower, and where drafts and other requests can "
             "change a text by rounding, because %s",
             fault,
         )
