@@ -194,8 +194,8 @@ def any_endpoint(request: pytest.FixtureRequest, packed_pair: TinyPair) -> Itera
 
     with FakeCuda():
         engine = cuda_rig(packed_pair.target, packed_pair.drafter).engine
-        parts = {"tokenizer": engine.core.tokenizer, "metrics": engine.metrics, "model_name": "target", "facts": {}}
-        yield from serve_in_thread(SimpleNamespace(engine=engine, **parts))
+        parts = {"tokenizer": engine.core.tokenizer, "metrics": engine.metrics, "model_name": "target"}
+        yield from serve_in_thread(SimpleNamespace(engine=engine, facts={"num_speculative_tokens": 4}, **parts))
 
 
 def run_endpoint(pair: TinyPair, worker: str | None, speculative: str) -> Iterator[RunningEndpoint]:

@@ -22,6 +22,7 @@ def load_for_serving(
     threads: int | None = None,
     share: RankShare | None = None,
     keep_logits: bool = False,
+    engine_name: str = AUTO,
 ) -> tuple[Target, str]:
     """Load the target on the first engine that supports it, and return it with its dtype. Raises ModelConfigError.
 
@@ -30,6 +31,6 @@ def load_for_serving(
     """
     ranks = share.ranks.size if share else 1
     role: Literal["verifier"] | None = "verifier" if keep_logits else None
-    options = ModelEngineOptions(AUTO, device, dtype, quantization, kv_cache_dtype, threads, ranks, role)
+    options = ModelEngineOptions(engine_name, device, dtype, quantization, kv_cache_dtype, threads, ranks, role)
     engine = register.choose(source, options)
     return engine.load(max_positions, share), engine.dtype

@@ -1,4 +1,4 @@
-"""The verifier's part of `dspark bench device`: the GPU operations of a step, and the peak VRAM while loading."""
+"""The verifier's part of `dspark bench device`: a step's GPU operations on the engine torch, and its VRAM at load."""
 
 from collections.abc import Iterator
 from pathlib import Path
@@ -40,7 +40,9 @@ def figures(folder: Path) -> Iterator[Figure]:
     source = open_target(str(write_target(folder / "verifier", **QWEN3_8B_IN_SMALL)))  # type: ignore[arg-type]
     weights = sum(2 * tensor.numel() for _, tensor in read_weights(source))
     with FakeCuda() as gpu:
-        model, _ = load_for_serving(source, device="cuda", dtype="bf16", max_positions=_LENGTH, keep_logits=True)
+        model, _ = load_for_serving(
+            source, device="cuda", dtype="bf16", max_positions=_LENGTH, keep_logits=True, engine_name="torch"
+        )
         peak = gpu.peak
         one = _pass(gpu, model, 1, 0)
         many = _pass(gpu, model, REQUESTS, DEPTH)

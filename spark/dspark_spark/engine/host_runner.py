@@ -32,7 +32,7 @@ class HostRunner:
 
     def __init__(self, drafter: ResolvedDrafter | None, vocab_size: int) -> None:
         self._tap_layers = drafter.tap_layers if drafter else ()
-        self._method: RejectionMethod = drafter.rejection_sample_method if drafter else "block"
+        self.rejection_method: RejectionMethod = drafter.rejection_sample_method if drafter else "block"
         self._logprobs = LogprobReader(vocab_size)
 
     def attach_target(self, model: Target, kv_cache: Any) -> None:
@@ -97,7 +97,7 @@ class HostRunner:
         for sequence, proposal in step.batch.sampling():
             rounds.append((sequence, proposal, row))
             row += count_decode_rows(proposal)
-        return logits.verify(rounds, self._method)
+        return logits.verify(rounds, self.rejection_method)
 
     def _decide_request(
         self, outcome: PendingCommit, result: ForwardResult, rows: slice, verdict: RoundVerdict | None
@@ -111,7 +111,7 @@ class HostRunner:
             verdict = verify_greedy(argmax_ids[rows], proposal.tokens if proposal else ())
         try:
             if verdict is None:
-                outcome.settle(*judge(sequence, np.asarray(result.logits[rows]), proposal, self._method))
+                outcome.settle(*judge(sequence, np.asarray(result.logits[rows]), proposal, self.rejection_method))
             else:
                 outcome.settle(verdict.accepted, verdict.token)
         except REQUEST_ERRORS as error:

@@ -168,12 +168,13 @@ class Server:
         for sequence, _ in [*step.batch.prefilling, *step.batch.decoding]:
             answer = self.answers[sequence.request.request_id]
             answer.first_pass = min(answer.first_pass, pass_number)
-        for sequence, proposal, first_row in step._list_rounds():
+        rows = itertools.count()
+        for sequence, proposal in step.batch.sampling():
             answer = self.answers[sequence.request.request_id]
             generated = sequence.tokens[sequence.prompt_length :]
             drafts = proposal.tokens if proposal else ()
             for depth in range(len(drafts) + 1):
-                answer.logits.append(([*generated, *drafts[:depth]], np.array(step.result.logits[first_row + depth])))
+                answer.logits.append(([*generated, *drafts[:depth]], np.array(step.result.logits[next(rows)])))
 
 
 @contextmanager

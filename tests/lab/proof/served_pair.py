@@ -22,7 +22,6 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, ExitStack, contextmanager
-from copy import replace
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -221,13 +220,8 @@ class Served:
     @contextmanager
     def block_rule(self) -> Iterator[None]:
         """Use block verification inside the ``with`` block. The engine must be idle at both ends of it."""
-        engine = self.spark.engine.core
-        drafter = engine.drafter
-        engine.drafter = drafter and replace(drafter, rejection_sample_method="block")
-        try:
+        with mock.patch.object(self.spark.engine.core.model_runner, "rejection_method", "block"):
             yield
-        finally:
-            engine.drafter = drafter
 
     def configuration(self) -> str:
         """What runs, in words."""

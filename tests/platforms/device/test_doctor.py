@@ -77,7 +77,7 @@ def test_a_product_that_is_slightly_off_fails_the_rounds(gpu, tiny_pair, monkeyp
 @pytest.mark.parametrize(
     ("fault", "missing", "seen"),
     [
-        (None, None, "they match the reference"),
+        (None, None, "they and the sampler's match the reference"),
         ("the logits are wrong", None, "FAILED: the logits are wrong"),
         ("Triton does not run here", "Triton needs a C compiler", "not checked: Triton needs a C compiler"),
     ],
@@ -86,6 +86,7 @@ def test_kernels_that_cannot_be_used_are_a_finding_but_the_gpu_serves(gpu, findi
     monkeypatch.setattr(doctor.checks, "list_torch_checks", lambda device: [])
     monkeypatch.setattr(cuda_check, "check_served_pair", lambda device: "passed")
     monkeypatch.setattr(cuda_check, "find_kernel_fault", lambda device: fault)
+    monkeypatch.setattr(cuda_check.sampler_check, "check_kernels", lambda device: None)
     monkeypatch.setattr(cuda_check.triton_needs, "describe_missing", lambda: missing)
     report = findings()
     assert report.usable

@@ -43,7 +43,12 @@ def parts(tiny_pair):
 
 def load(pair, dtype="fp32", keep_logits=True, **options):
     return load_for_serving(
-        open_target(str(pair.target)), device="cuda", dtype=dtype, keep_logits=keep_logits, **options
+        open_target(str(pair.target)),
+        device="cuda",
+        dtype=dtype,
+        keep_logits=keep_logits,
+        engine_name="torch",
+        **options,
     )
 
 

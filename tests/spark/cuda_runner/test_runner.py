@@ -118,6 +118,7 @@ def test_sampled_drafts_keep_the_distribution(packed_pair, sibling_pair, method,
     assert abs(counts[0][10] - counts[1][10]) < 35  # 3.5 standard deviations
 
 
+@pytest.mark.expensive_except("block")
 def test_a_prefix_hit_shares_pages_and_preemption_changes_no_text(drafting):
     sizes = {"max_context": 1024, "max_num_batched_tokens": 256}
     prompts = [[*(n % 250 for n in range(600)), last] for last in range(4)]

@@ -38,7 +38,7 @@ def checked(tmp_path, packed_pair):
         ("max_model_len: 9000", "", "line 5: groups.main.max_model_len: 9000 is longer .* at most 8192"),
         ("ranks: 64", "", "line 5: groups.main.ranks: .*attention heads"),
         ("", "ranks_per_worker: 64", "line 9: workers.pool.ranks_per_worker: .*attention heads"),
-        ("engine: pakced", "", "line 5: groups.main.engine: use dspark or vllm or auto or packed or torch"),
+        ("engine: pakced", "", "line 5: groups.main.engine: use dspark or vllm or auto or packed or cuda"),
         ("engine: torch\n    quantization: int8", "", "line 6: groups.main.quantization: .*torch does not run"),
         ("", "engine: packed\n    dtype: bf16", "line 9: workers.pool.engine: .*bf16"),
         ("target: ./nothing", "", "line 5: groups.main.target: .*no file or folder"),
