@@ -141,7 +141,9 @@ class RamTier:
             keep_tokens: the leading tokens that stay in the slot, unless more than that can be offloaded.
         """
         target = self._model.description
-        is_congested = target.is_paged and self._transfers.count_copies() >= MAX_QUEUED_COPIES
+        is_congested = (
+            target.is_paged and sum(not each.is_link for each in self._transfers.pending) >= MAX_QUEUED_COPIES
+        )
         if self.capacity_bytes and text.cached_tokens and target.saves_prefixes and not is_congested:
             fitting_tokens = self._count_fitting_tokens(text, pinned)
             if fitting_tokens < text.cached_tokens:

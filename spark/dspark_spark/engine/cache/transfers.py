@@ -195,10 +195,6 @@ class TransferQueue:
                     backlogs[transfer.source] += token_count
         return backlogs
 
-    def count_copies(self) -> int:
-        """Count the pending transfers that take time, which links do not."""
-        return sum(not transfer.is_link for transfer in self.pending)
-
     def advance(self, needed_tokens: list[int], has_time: bool) -> set[Location]:
         """Free memory, unblock requests, and copy up to `piece_tokens`.
 
