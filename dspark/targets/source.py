@@ -33,7 +33,6 @@ from dspark.models.engines.engine import ModelEngineOptions
 from dspark.models.families.family import Fields, ModelFamily
 from dspark.models.files import (
     checkpoint_tensors,
-    file_cache,
     holes,
     kept_files,
     lm_head,
@@ -159,7 +158,7 @@ class DirectorySource:
             return holes.find_in_checkpoint(tensors, has_plain_norms=has_plain_norms)
 
         files = kept_files.read(self.path, weight_files)
-        return file_cache.cached(f"{holes.CACHE_KIND} {has_plain_norms=}", files, search)
+        return holes.find_once(files, search, f"{has_plain_norms=}")
 
     def close(self) -> None:
         """Do nothing, because no file stays open."""

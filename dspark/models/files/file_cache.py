@@ -26,6 +26,9 @@ _CLOCK_TICK_S = 0.02
 _COARSE_CLOCK_TICK_S = 2.0
 """An upper bound on the step of file times in a file system that stores whole seconds."""
 
+_EPOCH_KIND = "epoch"
+"""The kind of an entry that `forget` writes. Its random value becomes a part of the names of a file's other entries."""
+
 _in_memory: dict[str, str] = {}
 """The entries that this process has computed, in case the folder cannot be written."""
 
@@ -53,20 +56,41 @@ def folder() -> Path:
 def cached(kind: str, files: Sequence[int | Path], compute: Callable[[], str]) -> str:
     """Return the result of `compute`, which may depend only on `kind` and on these files. Raises OSError."""
     versions = list(map(FileVersion.of, files))
-    name = hashlib.sha256(msgspec.json.encode([kind, versions])).hexdigest()
-    if name in _in_memory:
-        return _in_memory[name]
-    with suppress(OSError, ValueError):
-        return msgspec.json.decode((folder() / name).read_bytes(), type=str)
+    name = _name_entry(kind, versions)
+    if epochs := [epoch for version in versions if (epoch := _load(_name_entry(_EPOCH_KIND, [version])))]:
+        name = _name_entry(f"{kind} {epochs}", versions)
+    if (result := _load(name)) is not None:
+        return result
 
     for version in versions:
         _wait_for_next_tick(version)
     result = compute()
     if versions == list(map(FileVersion.of, files)):
-        _in_memory[name] = result
-        with suppress(OSError):
-            put_bytes(folder() / name, msgspec.json.encode(result))
+        _store(name, result)
     return result
+
+
+def forget(files: Sequence[Path]) -> None:
+    """Turn all entries of these files into misses, because a writer may still be filling them. Raises OSError."""
+    for version in map(FileVersion.of, files):
+        _store(_name_entry(_EPOCH_KIND, [version]), os.urandom(8).hex())
+
+
+def _name_entry(kind: str, versions: Sequence[FileVersion]) -> str:
+    return hashlib.sha256(msgspec.json.encode([kind, versions])).hexdigest()
+
+
+def _load(name: str) -> str | None:
+    try:
+        return msgspec.json.decode((folder() / name).read_bytes(), type=str)
+    except OSError, ValueError:
+        return _in_memory.get(name)
+
+
+def _store(name: str, result: str) -> None:
+    _in_memory[name] = result
+    with suppress(OSError):
+        put_bytes(folder() / name, msgspec.json.encode(result))
 
 
 def _wait_for_next_tick(version: FileVersion) -> None:

@@ -14,7 +14,7 @@ from pathlib import Path
 import msgspec
 
 from dspark.models.config import DecoderConfig, add_path_to_errors
-from dspark.models.files import file_cache, holes, kept_files, ngram_table
+from dspark.models.files import holes, kept_files, ngram_table
 from dspark.models.files.gguf_container import gguf_paths
 from dspark.models.files.gguf_source import GgufFile
 from dspark.models.files.ngram_table import NgramTable
@@ -85,7 +85,7 @@ class GgufSource:
 
     def find_hole(self) -> str:
         files = kept_files.read(self.path, gguf_paths)
-        return file_cache.cached(holes.CACHE_KIND, files, lambda: holes.find_in_gguf(self.file.container))
+        return holes.find_once(files, lambda: holes.find_in_gguf(self.file.container))
 
     def close(self) -> None:
         self.__dict__.pop("file", None)  # the parsed vocabulary alone is a quarter of a million objects

@@ -5,8 +5,9 @@ file from counting towards this process's resident memory, next to the converted
 """
 
 import mmap
-from collections.abc import Iterator
+from collections.abc import Buffer, Iterator
 from contextlib import contextmanager
+from typing import Any, cast
 from weakref import WeakKeyDictionary
 
 import numpy as np
@@ -32,6 +33,14 @@ def read_once(*arrays: np.ndarray) -> Iterator[None]:
         _release(data)
 
 
+def find_owner(data: np.ndarray) -> Buffer:
+    """Return the object that owns an array's memory, such as the mapping of its file."""
+    owner: Any = data
+    while isinstance(owner, memoryview) or (isinstance(owner, np.ndarray) and owner.base is not None):
+        owner = owner.obj if isinstance(owner, memoryview) else owner.base
+    return cast(Buffer, owner)
+
+
 def _read_ahead(data: np.ndarray, extra_bytes: int) -> None:
     """Prefetch a mapped array and `extra_bytes` after it, without waiting. Ignore an array that is not mapped."""
     if (mapped_range := _find_mapped_range(data, mmap.PAGESIZE)) is None:
@@ -55,9 +64,7 @@ def _find_mapped_range(data: np.ndarray, unit: int) -> tuple[mmap.mmap, int, int
 
     Return None for other memory. Releasing the pages of a writable mapping would lose their contents.
     """
-    owner: object = data
-    while isinstance(owner, np.ndarray | memoryview):
-        owner = owner.base if isinstance(owner, np.ndarray) else owner.obj
+    owner = find_owner(data)
     if not isinstance(owner, mmap.mmap) or not data.size:
         return None
     whole = np.frombuffer(owner, np.uint8)

@@ -1,5 +1,6 @@
 """A target with a hole of zeros is refused on every engine, and the zeros that authors write are not."""
 
+import os
 import shutil
 from copy import replace
 
@@ -14,7 +15,9 @@ from dspark.models.engines import register
 from dspark.models.engines.engine import ModelEngineOptions
 from dspark.models.engines.register import choose_embedding_model
 from dspark.models.files import holes
+from dspark.models.files.file_cache import FileVersion
 from dspark.models.files.safetensors_file import RawTensor
+from dspark.models.files.weight_digests import digest_weights
 from dspark.startup.settings import ModelOptions
 from dspark.targets.source import open_target
 from dspark.training import run
@@ -51,6 +54,27 @@ def test_a_few_whole_rows_are_no_hole():
 def test_a_matrix_that_switches_a_layer_off_may_be_all_zeros_but_not_partly(name):
     assert find(0, None, name) == ""
     assert "zeros in a row" in find(1 << 20, 2 << 20, name)
+
+
+def find_among(names, zeros):
+    """Search matrices of 100 rows that follow one another in a file, and that are listed in another order."""
+    data = np.random.default_rng(0).integers(1, 256, (len(names), 100, ROW_BYTES), np.uint8)
+    data.reshape(-1)[zeros] = 0
+    tensors = {name: RawTensor("U8", matrix.shape, matrix) for name, matrix in zip(names, data, strict=True)}
+    return holes.find_in_checkpoint(dict(reversed(tensors.items())), has_plain_norms=True)
+
+
+def test_a_run_is_found_across_two_tensors():
+    for bytes_before_border in range(1000, holes.MIN_RUN_BYTES, 20_000):
+        start = 100 * ROW_BYTES - bytes_before_border
+        assert " has 256 KiB of zeros in a row" in find_among(["a", "b"], slice(start, start + holes.MIN_RUN_BYTES))
+        assert find_among(["a", "b"], slice(start, start + holes.MIN_RUN_BYTES - 1)) == ""
+
+
+def test_intended_zeros_may_touch_but_hide_no_hole_beside_them():
+    names = ["embed_tokens.weight", "o_proj.weight", "up_proj.weight"]
+    assert find_among(names, slice(90 * ROW_BYTES, 200 * ROW_BYTES + 2)) == ""
+    assert find_among(names, slice(100 * ROW_BYTES, 200 * ROW_BYTES + 4096)).startswith("up_proj.weight has")
 
 
 def with_zeros(source, folder, name):
@@ -110,6 +134,22 @@ def test_only_the_first_start_searches(packed_pair, tmp_path, monkeypatch):
     assert open_target(str(folder)).find_hole() == ""
     monkeypatch.delattr(holes, "find_in_checkpoint")
     assert open_target(str(folder)).find_hole() == ""
+
+
+def test_a_copy_that_ends_without_new_file_times_is_served_under_its_own_digest(packed_pair, tmp_path, monkeypatch):
+    folder = shutil.copytree(packed_pair.target, tmp_path / "mine")
+    content = (folder / WEIGHTS).read_bytes()
+    version = FileVersion.of(folder / WEIGHTS)
+    right_digest = digest_weights([packed_pair.target / WEIGHTS])
+    monkeypatch.setattr(FileVersion, "of", lambda file: version)
+    with (folder / WEIGHTS).open("r+b", buffering=0) as file:
+        half = len(content) // 2
+        os.pwrite(file.fileno(), bytes(half), len(content) - half)
+        assert digest_weights([folder / WEIGHTS]) != right_digest
+        assert "zeros" in open_target(str(folder)).find_hole()
+        file.write(content)
+    assert open_target(str(folder)).find_hole() == ""
+    assert digest_weights([folder / WEIGHTS]) == right_digest
 
 
 def test_no_drafter_is_trained_for_a_target_with_a_hole(packed_pair, tmp_path):
