@@ -1,6 +1,7 @@
 """Reads the text that is piped into `dspark run` or `dspark chat`, and decodes it and attached text files.
 
-chardet detects any encoding other than UTF-8. For a legacy code page, a note names its guess.
+A text is UTF-8, unless its byte order mark or `--encoding` names another encoding. Nothing is guessed, since every
+detector misreads some short texts.
 """
 
 import codecs
@@ -12,7 +13,6 @@ import stat
 import sys
 import threading
 from collections.abc import Iterator
-from functools import partial
 
 from dspark.app.console import note
 from dspark.errors import UserError
@@ -21,11 +21,13 @@ MAX_INPUT_BYTES = 16 << 20
 """A bound far above any model's context, so that an endless pipe cannot fill the memory."""
 _WAIT_NOTE_AFTER_S = 3.0
 _END_OF_PIPE_TIMEOUT_S = 1.0
-_SURE_CONFIDENCE = 0.15
-"""The confidence from which chardet's guess is trusted. A few sentences reach it, and a list of prices does not."""
-_MIXED_WORD = re.compile("[A-Za-z][\u0370-\u06ff]|[\u0370-\u06ff][A-Za-z]")
-"""A Latin letter beside a Greek, Cyrillic, Hebrew or Arabic one, as when `Müller` is read in a Russian code page."""
-_NON_LATIN_WORD = re.compile("[\u0370-\u06ff\u3040-\ud7af]+")
+_ENCODING_BY_MARK = {
+    codecs.BOM_UTF8: "utf-8",
+    codecs.BOM_UTF32_LE: "utf-32",  # it begins like the mark of UTF-16, and so comes first
+    codecs.BOM_UTF32_BE: "utf-32",
+    codecs.BOM_UTF16_LE: "utf-16",
+    codecs.BOM_UTF16_BE: "utf-16",
+}
 _UTF_16_MARKS = (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)
 _NOT_TEXT = "is not text: attach an image with --image or /image, and convert a PDF or Word file to text first"
 
@@ -87,65 +89,31 @@ def decode(raw: bytes, encoding: str | None = None, source: str = "standard inpu
         raise UserError(f"{source} has more than {MAX_INPUT_BYTES >> 20} MiB: send a part of it")
     if raw.startswith(b"%PDF-"):  # it may be valid UTF-8
         raise UserError(f"{source} {_NOT_TEXT}")
-    is_encoding_given = encoding is not None
-    encoding = encoding or ("utf-8" if _is_utf8(raw) else _detect_encoding(raw, source))
+    encoding = _find_marked_encoding(raw) or encoding or "utf-8"
     try:
         text = raw.decode(encoding)
     except LookupError:
         raise UserError(f"--encoding {encoding}: give a name such as utf-8, utf-16, cp1252 or shift_jis") from None
     except UnicodeDecodeError as error:
-        if is_encoding_given:
-            raise UserError(f"{source} is not valid {encoding} at byte {error.start}: correct --encoding") from None
-        note(f"warning: {source}: bytes that are not valid {encoding} were replaced, the first at offset {error.start}")
-        text = raw.decode(encoding, "replace")
+        raise _refuse(raw, encoding, f"{source} is not valid {encoding} at byte {error.start}") from None
     if "\0" in text:
-        raise UserError(f"{source} has a NUL byte, so it {_NOT_TEXT}")
+        raise _refuse(raw, encoding, f"{source} has a NUL byte")
     # The lookbehind keeps the time linear in a long run of carriage returns.
     return re.sub(r"(?<!\r)\r+\n|\r", "\n", text.replace("\ufeff", ""))
 
 
-def _is_utf8(raw: bytes) -> bool:
-    """Return whether the bytes are UTF-8, perhaps with a few invalid ones, which would mislead chardet.
-
-    A log may have invalid bytes, and `head -c` may cut a character. NUL bytes reveal UTF-16 or a binary file.
-    """
-    valid_text = raw.decode("utf-8", "ignore")
-    invalid_bytes = len(raw) - len(valid_text.encode())
-    multibyte_characters = len(valid_text) - len(valid_text.encode("ascii", "ignore"))
-    return invalid_bytes <= multibyte_characters and b"\0" not in raw
+def _find_marked_encoding(raw: bytes) -> str | None:
+    """Return the encoding that a byte order mark at the start names."""
+    return next((encoding for mark, encoding in _ENCODING_BY_MARK.items() if raw.startswith(mark)), None)
 
 
-def _detect_encoding(raw: bytes, source: str) -> str:
-    """Return the encoding that chardet finds. Raises UserError for a binary file, or an ambiguous encoding."""
-    import chardet  # UTF-8 need not wait for this import
+def _refuse(raw: bytes, encoding: str, cause: str) -> UserError:
+    """Return the error for bytes that are no text in `encoding`. It suggests their likeliest encoding."""
+    import chardet  # a valid text need not wait for this import
 
-    # ASCII lines, as in source code, would outweigh the few lines that show the code page. UTF-16 must stay whole.
-    sample = raw if b"\0" in raw else b"\n".join(line for line in raw.splitlines() if not line.isascii())
-    detect = partial(chardet.detect, sample, prefer_superset=True, max_bytes=len(sample))
-    detection = detect(encoding_era=chardet.EncodingEra.ALL)
-    encoding = detection["encoding"]
-    if encoding is None:
-        raise UserError(f"{source} {_NOT_TEXT}")
-    alternative_encoding = encoding
-    if detection["confidence"] < _SURE_CONFIDENCE:
-        # Get a second opinion from the web's encodings. Neither set is enough: all encodings take a lone £ for a
-        # Greek letter of DOS, and the web's misread all DOS text. If the two disagree, the user must choose.
-        alternative_encoding = detect(encoding_era=chardet.EncodingEra.MODERN_WEB)["encoding"] or encoding
-        if _MIXED_WORD.search(sample.decode(alternative_encoding, "replace")):
-            alternative_encoding = "Windows-1252"
-    text = sample.decode(encoding, "replace")
-    # chardet takes a lone `à` for a Russian word, and `°C` for a Korean syllable. Real texts have longer words too.
-    if b"\0" not in raw and _has_only_lone_non_latin_letters(text):
-        alternative_encoding = "Windows-1252"
-    if sample.decode(alternative_encoding, "replace") != text:
-        raise UserError(
-            f"{source} may be in {alternative_encoding} or {encoding}: name which with --encoding, or save it as UTF-8"
-        )
-    if not encoding.lower().startswith("utf") and b"\0" not in raw:  # with a NUL, `decode` refuses it
-        note(f"{source} is not UTF-8, so it is read as {encoding}; --encoding names another encoding")
-    return encoding
-
-
-def _has_only_lone_non_latin_letters(text: str) -> bool:
-    """Return whether the text has letters of another script than Latin, but never two in a row."""
-    return {len(word[0]) for word in _NON_LATIN_WORD.finditer(text)} == {1}
+    likely_encoding = chardet.detect(raw, prefer_superset=True, max_bytes=len(raw))["encoding"]
+    if likely_encoding is None:
+        return UserError(f"{cause}, so it {_NOT_TEXT}")
+    if codecs.lookup(likely_encoding).name == codecs.lookup(encoding).name:
+        return UserError(f"{cause}: it seems to be cut or damaged, so remove such bytes, as `iconv -c` does")
+    return UserError(f"{cause}: save it as UTF-8, or name its encoding, such as --encoding {likely_encoding}")
