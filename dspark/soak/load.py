@@ -69,7 +69,7 @@ def _fetch(url: str, path: str, api_key: str | None, body: object = None) -> str
 
 
 def _read_memory_kib(metrics: MetricsReading) -> int:
-    """Return a process's anonymous memory, or its resident size if it is an older release without that metric."""
+    """Return a process's anonymous memory, or its resident size on another system than Linux, which lacks that."""
     return int(metrics.total(anonymous_memory.METRIC) or metrics.total(_RESIDENT_METRIC)) // 1024
 
 
@@ -117,7 +117,7 @@ class Soak:
         options = self._options
         server_metrics = MetricsReading.parse(_fetch(options.url, "/metrics", options.api_key))
         metrics_by_url = {options.url: server_metrics} | {
-            url: MetricsReading.parse(_fetch(url, "/metrics", None)) for url in options.worker_urls
+            url: MetricsReading.parse(_fetch(url, "/metrics", options.api_key)) for url in options.worker_urls
         }
         return SoakSample(
             at_s=round(time.monotonic() - self._started, 1),

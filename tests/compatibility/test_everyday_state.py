@@ -69,8 +69,7 @@ def test_a_background_server_that_still_runs_is_found(release, tmp_path):
     """This process stands in for the server: it takes the server's place in the record, and holds its lock."""
     (record_file,) = tmp_path.glob("state/dspark/_servers/*/server.json")
     record = json.loads(record_file.read_text())
-    if "process_identity" in record:
-        record["process_identity"] = system.identify_process(os.getpid())
+    record["process_identity"] = system.identify_process(os.getpid())
     record_file.write_text(json.dumps(record | {"pid": os.getpid()}))
     assert registry.running() == []
     with record_file.with_name("lock").open("r+b") as lock:

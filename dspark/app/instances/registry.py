@@ -49,10 +49,10 @@ class InstanceRecord:
     api_key_file: str | None = None
     has_key_from_variable: bool = False
     """Whether its API key comes from `VLLM_API_KEY`, where its user's other commands find it too."""
-    process_identity: str | None = None
-    """Distinguishes this process from a process with the same id on another machine. Release 0.6.0 lacks it."""
+    process_identity: str = ""
+    """Distinguishes this process from a process with the same id on another machine."""
     shutdown_timeout_s: int = 30
-    """The server's --shutdown-timeout. The default is the fixed value of release 0.6.0."""
+    """The server's --shutdown-timeout."""
     has_several_models: bool = False
     """Whether it loads models on request. Its `target` is then `SEVERAL_MODELS`."""
     models_dir: str | None = None
@@ -92,20 +92,7 @@ class ServerInstance(Struct, frozen=True):
 
     def is_running(self) -> bool:
         """Return whether the server runs on this machine. In a shared home, another machine may hold the lock."""
-        if not self.is_locked():
-            return False
-        if self.record.process_identity is None:
-            return self._process_has_lock_file_open()
-        return system.identify_process(self.record.pid) == self.record.process_identity
-
-    def _process_has_lock_file_open(self) -> bool:
-        import psutil
-
-        with suppress(psutil.Error):
-            open_files = psutil.Process(self.record.pid).open_files()
-            # The folder's name is unique, while its whole path depends on links and mounts.
-            return any(Path(file.path).parts[-2:] == (self.folder.name, LOCK_FILE) for file in open_files)
-        return False
+        return self.is_locked() and system.identify_process(self.record.pid) == self.record.process_identity
 
     def is_locked(self) -> bool:
         """Return whether a process on any machine holds the server's lock file."""

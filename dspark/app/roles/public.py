@@ -32,7 +32,7 @@ def register(request: ServeRequest, endpoint: endpoints.BoundEndpoint, target: s
         models_dir=os.path.abspath(models_dir) if models_dir else None,
         api_key_file=str(key_file.absolute()) if key_file else None,
         has_key_from_variable=endpoints.has_key_from_variable(http),
-        process_identity=system.identify_process(os.getpid()),
+        process_identity=system.identify_process(os.getpid()) or "",
         shutdown_timeout_s=http.shutdown_timeout,
     )
     mark_ready = request.context.with_resource(lifetime.registered(record, request.options.background_folder))

@@ -65,7 +65,7 @@ class KeptContexts:
     The store needs at least two blocks per running request, plus those of its opening.
 
     `worker_limit`, `tail` and `draft_window` are None if there is no such limit. With a tail or a draft window,
-    `worker_limit` applies only to old workers, which cannot slide their context.
+    `worker_limit` applies only to a worker without the protocol's optional capability BARE_TOKENS.
 
     With `skips_unread`, the unread taps of a prompt are not even cached. That suits an engine that recomputes whatever
     `count_cached_tokens` does not report.

@@ -125,7 +125,7 @@ class DraftLease:
     open: bool = False
     """Whether the worker holds the slot."""
     is_length_limited: bool = False
-    """Whether the worker fails when its context is full, as releases up to 0.4.0 do, instead of sliding a window."""
+    """Whether the worker may fail when its context is full. Only with BARE_TOKENS must it take any length."""
     lost: bool = False
     """Whether the worker's copy of the context is invalid after a lost round. A reset is then due at `retry_ns`."""
     losses: int = 0

@@ -17,6 +17,7 @@ from dspark.app.chat.conversation import ChatOptions, TerminalChat
 from dspark.app.cli import app
 from dspark.app.instances import registry
 from dspark.errors import UserError
+from tests.dspark.app.server_records import record_of_this_process
 from tests.support.chat_server import running_chat_server
 
 FOUR_TURNS = "q1\nq2\nq3\nq4\n"
@@ -95,11 +96,17 @@ def test_reasoning_is_switched_by_option_and_by_command(server, words, first):
     assert [body.get("enable_thinking") for body in server.accepted] == [first, False, True]
 
 
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "cp1252"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
 def test_a_text_file_goes_before_one_question_however_it_was_saved(server, encoding):
     Path("my notes.md").write_bytes("Grüße aus Köln\r\n```\r\n".encode(encoding))
     server.chat("/file my notes.md\n/file\n/file 'my notes.md'\nWhere?\nq2\n")
     assert server.last_prompt == ["File: my notes.md\n````\nGrüße aus Köln\n```\n````\n\nWhere?", "fine", "q2"]
+
+
+def test_a_text_file_in_a_code_page_needs_its_encoding(server):
+    Path("note.txt").write_bytes("naïve résumé".encode("cp1252"))
+    server.chat("", "--file", "note.txt", "--encoding", "cp1252", "Why?")
+    assert server.last_prompt == ["File: note.txt\n```\nnaïve résumé\n```\n\nWhy?"]
 
 
 def test_all_text_files_of_a_wildcard_are_sent(server):
@@ -316,9 +323,7 @@ def test_run_asks_a_server_of_several_models_and_resumes_with_the_same_one(sever
     monkeypatch.setenv("XDG_DATA_HOME", str(tmp_path))
     monkeypatch.setattr("dspark.app.instances.children.private_server", None)
     folder = registry.create_folder()
-    record = registry.InstanceRecord(
-        pid=os.getpid(), port=0, url=several_models.url, target="", has_several_models=True
-    )
+    record = record_of_this_process(port=0, url=several_models.url, target="", has_several_models=True)
     registry.publish(folder, record)
     (folder / registry.READY_FILE).touch()
     several_models.chat("/save trip\n")

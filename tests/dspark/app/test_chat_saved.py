@@ -2,7 +2,6 @@
 
 import errno
 import json
-import os
 import shlex
 import sys
 import tarfile
@@ -24,6 +23,7 @@ from dspark.app.cli import app
 from dspark.app.instances import registry, served_models
 from dspark.app.serving import default_pair
 from dspark.errors import UserError
+from tests.dspark.app.server_records import record_of_this_process
 from tests.support.chat_server import running_chat_server
 
 
@@ -312,8 +312,8 @@ def register(server, monkeypatch, tmp_path, **fields):
     """Let `run` find the server as one of several models."""
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
     state = registry.create_folder()
-    fields |= {"pid": os.getpid(), "port": 0, "url": server.url, "target": "", "has_several_models": True}
-    registry.publish(state, registry.InstanceRecord(**fields))
+    fields |= {"port": 0, "url": server.url, "target": "", "has_several_models": True}
+    registry.publish(state, record_of_this_process(**fields))
     (state / registry.READY_FILE).touch()
 
 

@@ -8,7 +8,6 @@ from types import SimpleNamespace
 import pytest
 from typer.testing import CliRunner
 
-from dspark import system
 from dspark.app.cli import app
 from dspark.app.commands import chatting, cluster
 from dspark.app.instances import control, lifetime, loaded_model, recorded_keys, registry, served_models
@@ -16,6 +15,7 @@ from dspark.app.instances.log_view import LogView
 from dspark.app.serving import endpoints
 from dspark.errors import UserError
 from dspark.startup.settings import HttpOptions
+from tests.dspark.app.server_records import record_of_this_process
 
 
 @pytest.fixture(autouse=True)
@@ -24,7 +24,7 @@ def state(monkeypatch, tmp_path):
 
 
 def record(port):
-    return registry.InstanceRecord(pid=os.getpid(), port=port, url=f"http://127.0.0.1:{port}", target=f"org/{port}")
+    return record_of_this_process(port=port, url=f"http://127.0.0.1:{port}", target=f"org/{port}")
 
 
 def server(port, *, has_crashed=False, log=""):
@@ -128,15 +128,12 @@ def publish(**changes):
     return instance
 
 
-@pytest.mark.parametrize(
-    "foreign", [{"process_identity": "of another machine"}, {"pid": os.getppid()}], ids=["today", "release 0.6.0"]
-)
-def test_a_server_that_only_shares_the_home_is_neither_asked_nor_stopped(foreign):
-    elsewhere = publish(**foreign)
+def test_a_server_that_only_shares_the_home_is_neither_asked_nor_stopped():
+    elsewhere = publish(process_identity="of another machine")
     assert chatting._find_server(None) is None
     with pytest.raises(UserError, match="stop it there"):
         dspark("stop")
-    here = publish(process_identity=system.identify_process(os.getpid()))
+    here = publish()
     assert registry.running() == [here]
     assert registry.list_recorded_servers() == [elsewhere, here]
 

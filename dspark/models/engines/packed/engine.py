@@ -158,7 +158,7 @@ class PackedEngine(DecoderEngine):
         """Return the converter between the pipeline stages' saved KV entries and the whole target's format.
 
         `cut` holds the layers of each stage, and `layouts` the layout of each stage before `last`. The result is None
-        if any stage computes other bits than this machine would, as a stage on an earlier release may.
+        if any stage computes other bits than this machine would.
         """
         all_layouts = [*layouts, last.description.layout]
         # The whole target has KV transforms if any of its layers has.

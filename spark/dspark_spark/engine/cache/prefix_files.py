@@ -57,8 +57,6 @@ SPARE_SECRET_FILE = "secret.dspark"
 """The secret's name in a folder where `SECRET_FILE` is something else, such as the user's --secret-file."""
 SECRET_BYTES = 32
 TEMPORARY_FILE = "unfinished.dspark"
-_EARLIER_TEMPORARY_FILE = "unfinished"
-"""The name that releases up to 0.6.0 used."""
 MAX_FILES = 16_384
 MAX_ARRAYS = 4096
 SCAN_INTERVAL_S = 0.2
@@ -219,8 +217,6 @@ class PrefixFiles:
         """Load or create the secret, and evict down to the capacity. A full or locked folder causes only a warning."""
         try:
             with self._locked():
-                if _read_head(self._folder, _EARLIER_TEMPORARY_FILE) == MAGIC:
-                    self._unlink(_EARLIER_TEMPORARY_FILE)
                 if not self._load_secret():
                     self._write_secret()
                 self._evict_for(size_bytes=0, used_ns=time.time_ns(), start=0)

@@ -340,12 +340,6 @@ def test_a_file_of_the_user_stays_although_it_has_one_of_our_names(tmp_path, nam
     assert (tmp_path / name).read_text() == "this is the user's"
 
 
-def test_the_half_written_file_of_an_earlier_release_is_removed(tmp_path):
-    (tmp_path / "unfinished").write_bytes(prefix_files.MAGIC)
-    PrefixFiles(tmp_path, 1 << 30, "weights").close()
-    assert os.listdir(tmp_path) == ["secret"]
-
-
 def test_a_folder_that_is_emptied_fills_again(tmp_path):
     with serving(tmp_path) as server:
         (tmp_path / "secret").unlink()
