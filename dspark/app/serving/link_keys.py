@@ -66,10 +66,10 @@ def link_security(link: LinkOptions) -> Security:
 
 def _check_tls(files: TlsFiles) -> None:
     from dspark_proto.transports import TransportError
-    from dspark_proto.transports.tls import client_context
+    from dspark_proto.transports.tls import check_files
 
     try:
-        client_context(files)
+        check_files(files)
     except TransportError as error:
         flag_by_error_prefix = {f"{files.key}:": "--tls-key", f"{files.ca}:": "--tls-ca"}
         option = next(

@@ -2,27 +2,25 @@
 
 A key file has one key on each line, either in the clear or as `sha256:HEX`. People also write labels such as `alice:`
 there. A line that looks like a label is refused, since it would otherwise be an easily guessed key.
+`access_file` has the rules for a file that changes.
 """
 
 import hashlib
-import logging
+import hmac
 import os
 import re
 import stat
-import time
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
+from functools import partial
 from pathlib import Path
 
 from dspark import system
 from dspark.errors import UserError
-from dspark_proto.transports import settings_files
-from dspark_proto.transports.text_file import SettingsLine, TextFileError, entries
-
-logger = logging.getLogger(__name__)
+from dspark_proto.transports import access_file
+from dspark_proto.transports.text_file import SettingsLine
 
 KEY_VARIABLE = "VLLM_API_KEY"
-MISSING_GRACE_S = 2.0
-"""The time for which the keys of a missing file still hold, so that an editor can replace it."""
+NO_VALID_KEY = "no valid API key; send it as 'Authorization: Bearer <key>' or 'x-api-key: <key>'"
 _HASH_PREFIX = "sha256:"
 _OPTION = "--api-key-file"
 _LABEL = re.compile(r".*\s.*|.*:|\[.*\]|\W+")
@@ -41,44 +39,35 @@ def read_api_keys(path: Path) -> tuple[str, ...]:
     Raises UserError for any flaw, also when there is no key: an endpoint that was meant to be guarded must not start
     open.
     """
-    keys, errors = _read_valid_keys(path)
-    if errors:
-        raise errors[0]
-    return tuple(keys)
+    return tuple(_read_keys(path, partial(_select_safe_keys, path)))
 
 
-def _read_lines(path: Path) -> list[SettingsLine]:
+def _read_keys[Key](path: Path, select: access_file.KeySelector[Key]) -> list[Key]:
     try:
-        if not (settings_files.is_transient(path) or path.is_file()):
-            raise UserError(f"{_OPTION} {path}: no such file: write one key a line into it")
-        lines = entries(settings_files.read(path, is_watched=True).content, path)
-    except OSError as error:
-        raise UserError(f"{_OPTION} {path}: {error.strerror}") from None
-    except TextFileError as error:
+        return access_file.read_keys(path, select)
+    except access_file.NoKeyError as error:
+        raise NoKeyError(f"{_OPTION} {error}, or leave the option out") from None
+    except access_file.AccessFileError as error:
         raise UserError(f"{_OPTION} {error}") from None
-    if not lines:
-        raise NoKeyError(f"{_OPTION} {path}: it has no key: write one a line into it, or leave the option out")
-    return lines
 
 
-def _select_keys(lines: list[SettingsLine]) -> tuple[list[str], list[UserError]]:
-    """Return the lines that are keys or hashes, and an error for each other line."""
+def _select_keys(lines: list[SettingsLine]) -> tuple[list[str], list[str]]:
+    """Return the lines that are keys or hashes, and a message for each other line."""
     has_long_key = any(len(line.text) >= _LONG_KEY_CHARACTERS and not _LABEL.fullmatch(line.text) for line in lines)
     keys = []
-    errors = []
+    flaws = []
     for line in lines:
-        where = f"{_OPTION} {line.where}"
         # A short line such as `team-a` could be a key. Among long keys, it is more likely the label of a key.
         is_short_label = len(line.text) < _LONG_KEY_CHARACTERS and (line.text.isalpha() or has_long_key)
         try:
-            check_api_key(line.text, where)
+            check_api_key(line.text, line.where)
             if is_short_label or _LABEL.fullmatch(line.text):
                 remedy = "put # before it, or if it is a key, store its hash or choose a long random key"
-                raise UserError(f"{where}: it looks like a label: {remedy}")
+                raise UserError(f"{line.where}: it looks like a label: {remedy}")
             keys.append(line.text)
         except UserError as error:
-            errors.append(error)
-    return keys, errors
+            flaws.append(str(error))
+    return keys, flaws
 
 
 def _is_world_readable(path: Path) -> bool:
@@ -96,19 +85,19 @@ def _is_world_readable(path: Path) -> bool:
     return stat.S_ISREG(status.st_mode) and bool(status.st_mode & stat.S_IROTH)
 
 
-def _read_valid_keys(path: Path) -> tuple[list[str], list[UserError]]:
+def _select_safe_keys(path: Path, lines: list[SettingsLine]) -> tuple[list[str], list[str]]:
     """Return the keys of a server's file that are safe to accept, and what is wrong with the others."""
-    keys, errors = _select_keys(_read_lines(path))
+    keys, flaws = _select_keys(lines)
     hashes = [key for key in keys if key.startswith(_HASH_PREFIX)]
     if hashes != keys and _is_world_readable(path):
         remedy = f"run `chmod o-r {path}`, or store only their hashes"
-        return hashes, [*errors, UserError(f"{_OPTION} {path}: all users can read its keys: {remedy}")]
-    return keys, errors
+        return hashes, [*flaws, f"{path}: all users can read its keys: {remedy}"]
+    return keys, flaws
 
 
 def key_to_send(path: Path) -> str:
     """Return the first unhashed key of a client's --api-key-file, which may be the server's file. Raises UserError."""
-    lines = _read_lines(path)
+    lines = _read_keys(path, lambda lines: (lines, []))
     keys, _ = _select_keys(lines)
     # Lines that look like labels are tried last. Such a line can still be a key, if the server has its hash.
     for key in [*keys, *(line.text for line in lines)]:
@@ -154,47 +143,47 @@ def key_digests(keys: Iterable[str]) -> tuple[bytes, ...]:
     )
 
 
-class KeyFile:
-    """The key digests of a file that may change while the server runs. Raises UserError for a flaw at the start.
+def follow_key_file(path: Path) -> access_file.AccessFile[bytes]:
+    """Return the key digests of a server's file, which may change. `read_api_keys` checks the file at a start."""
 
-    It fails closed: a key is accepted only while the file has a valid line for it.
-    """
+    def select_digests(lines: list[SettingsLine]) -> tuple[list[bytes], list[str]]:
+        keys, flaws = _select_safe_keys(path, lines)
+        return list(key_digests(keys)), flaws
+
+    return access_file.AccessFile(path, select_digests)
+
+
+class KeyFile:
+    """The key digests of a file that may change while the server runs. Raises UserError for a flaw at the start."""
 
     def __init__(self, path: Path) -> None:
-        self._path = path
-        self._can_change = settings_files.can_reopen(path)
-        self._version = self._read_file_version()
-        self._digests = key_digests(read_api_keys(path))
-        self._last_seen_s = time.monotonic()
+        read_api_keys(path)
+        self.digests = follow_key_file(path).current
 
-    def digests(self) -> tuple[bytes, ...]:
-        """Return the digests of the file's valid lines."""
-        version = self._read_file_version()
-        if version:
-            self._last_seen_s = time.monotonic()
-        elif time.monotonic() < self._last_seen_s + MISSING_GRACE_S:
-            return self._digests
-        if version != self._version:
-            self._version = version
-            self._digests = self._read_again()
-        return self._digests
 
-    def _read_again(self) -> tuple[bytes, ...]:
-        try:
-            keys, errors = _read_valid_keys(self._path)
-        except UserError as error:
-            keys, errors = [], [error]
-        if errors:
-            logger.warning("%s (%d API keys are accepted)", errors[0], len(keys))
-        else:
-            logger.info("%s: %d API keys", self._path, len(keys))
-        return key_digests(keys)
+def find_accepted_digest(get_header: Callable[[str], str | None], accepted_digests: Iterable[bytes]) -> bytes | None:
+    """Return the digest of a request's bearer token or `x-api-key`, or None if neither is an accepted key."""
+    scheme, _, key = (get_header("authorization") or "").partition(" ")
+    bearer = key if scheme.lower() == "bearer" else ""
+    keys = filter(None, (bearer.strip(), (get_header("x-api-key") or "").strip()))
+    # Headers are decoded as Latin-1. Clients encode a non-ASCII key as Latin-1 or UTF-8, so both are tried.
+    sent_digests = [digest(sent_key.encode(coding)) for sent_key in keys for coding in ("utf-8", "latin-1")]
+    # Every key is compared, so that the response time does not reveal which one matched.
+    matches = [
+        key_digest
+        for key_digest in accepted_digests
+        for sent_digest in sent_digests
+        if hmac.compare_digest(sent_digest, key_digest)
+    ]
+    return matches[0] if matches else None
 
-    def _read_file_version(self) -> tuple[int, ...]:
-        if not self._can_change:
-            return ()
-        try:
-            status = self._path.stat()
-        except OSError:
-            return ()
-        return status.st_ino, status.st_size, status.st_mtime_ns, status.st_ctime_ns
+
+def follow_keys(key_file: Path | None) -> Callable[[], tuple[bytes, ...]] | None:
+    """Return a function that gives the digests of `key_file`, or else of vLLM's variable. Raises UserError.
+
+    The result is None if there is neither.
+    """
+    if key_file is not None:
+        return follow_key_file(key_file).current
+    key = read_key_variable()
+    return None if key is None else partial(key_digests, [key])

@@ -8,6 +8,8 @@ Spec: SPEC.md, section "ZeroMQ mapping" (RFC 26 CurveZMQ, RFC 27 ZAP).
 """
 
 import os
+import struct
+from collections.abc import Callable, Collection
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -16,11 +18,11 @@ import zmq
 from zmq.utils import z85
 
 from .. import system
-from . import settings_files
+from .access_file import AccessFile, AccessFileError, read_keys
 from .base import OnRefusal, TransportError
 from .renewal import AutoReloaded
 from .secret_keys import derive_key
-from .security import CurveFiles, Security, read_private
+from .security import Security, read_private
 from .text_file import SettingsLine, TextFileError, entries
 
 _KEY_CHARACTERS: Final = 40
@@ -36,15 +38,15 @@ def serve_curve(context: zmq.Context[zmq.Socket[bytes]], socket: zmq.Socket[byte
     """
     if (files := security.curve) is not None:
         secret_key = read_secret_key(files.secret_key)
-        read_public_keys(files.peers)  # an empty list is a mistake at start-up, but later it revokes the last key
-        allowed_keys = AutoReloaded([files.peers], lambda: frozenset(map(z85.decode, _listed_keys(files.peers))))
+        read_public_keys(files.peers)
+        list_allowed_keys = AccessFile(files.peers, _select_keys).current
     else:
         secret_key, verifier_key = _derive_secret_keys(security.psk() or b"")
-        allowed_keys = AutoReloaded([], lambda: frozenset([z85.decode(zmq.curve_public(verifier_key))]))
+        list_allowed_keys = partial(tuple, [zmq.curve_public(verifier_key)])
     socket.setsockopt(zmq.CURVE_SERVER, 1)
     socket.setsockopt(zmq.CURVE_SECRETKEY, secret_key)
     socket.setsockopt_string(zmq.ZAP_DOMAIN, "dspark")
-    return CurveGate(context, allowed_keys)
+    return CurveGate(context, list_allowed_keys)
 
 
 def connect_curve(socket: zmq.Socket[bytes], security: Security) -> AutoReloaded[None]:
@@ -63,15 +65,21 @@ def connect_curve(socket: zmq.Socket[bytes], security: Security) -> AutoReloaded
         worker_key, verifier_key = _derive_secret_keys(secret)
         set_keys(zmq.curve_public(worker_key), verifier_key)
 
-    def set_keys_of_files(files: CurveFiles) -> None:
-        keys = read_public_keys(files.peers)
+    if (files := security.curve) is None:
+        return security.from_secret(set_keys_of_secret)
+    read_public_keys(files.peers)
+    worker_keys = AccessFile(files.peers, _select_keys)
+
+    def set_keys_of_files() -> None:
+        keys = worker_keys.current()
         if len(keys) != 1:
             raise TransportError(f"{files.peers}: holds {len(keys)} keys: give the worker's public key alone")
         set_keys(keys[0], read_secret_key(files.secret_key))
 
-    if (files := security.curve) is None:
-        return security.from_secret(set_keys_of_secret)
-    return AutoReloaded([files.secret_key, files.peers], partial(set_keys_of_files, files))
+    def expect_random_key() -> None:
+        socket.setsockopt(zmq.CURVE_SERVERKEY, zmq.curve_keypair()[0])
+
+    return AutoReloaded([files.secret_key], set_keys_of_files, trusted=(worker_keys, expect_random_key))
 
 
 def _derive_secret_keys(secret: bytes) -> tuple[bytes, bytes]:
@@ -80,13 +88,14 @@ def _derive_secret_keys(secret: bytes) -> tuple[bytes, bytes]:
 
 
 class CurveGate:
-    """Answers ZeroMQ's authentication requests (ZAP), and admits the clients whose public keys are ``allowed``.
+    """Answers ZeroMQ's authentication requests (ZAP), and admits the clients whose public keys are listed.
 
-    ``socket`` becomes readable when there is something to answer. ``refused`` counts the refused requests.
+    ``list_allowed`` returns those keys in Z85. ``socket`` becomes readable when there is something to answer.
+    ``refused`` counts the refused requests.
     """
 
-    def __init__(self, context: zmq.Context[zmq.Socket[bytes]], allowed: AutoReloaded[frozenset[bytes]]) -> None:
-        self._allowed_keys = allowed
+    def __init__(self, context: zmq.Context[zmq.Socket[bytes]], list_allowed: Callable[[], Collection[bytes]]) -> None:
+        self._list_allowed = list_allowed
         self.refused = 0
         self.socket: zmq.Socket[bytes] = context.socket(zmq.ROUTER)
         self.socket.linger = 0
@@ -106,7 +115,7 @@ class CurveGate:
         is_allowed = False
         if len(request) == _ZAP_PARTS:
             version, _request_id, _domain, address, _identity, mechanism, key = request
-            is_allowed = version == _ZAP_VERSION and mechanism == b"CURVE" and key in self._allowed_keys.current()
+            is_allowed = version == _ZAP_VERSION and mechanism == b"CURVE" and z85.encode(key) in self._list_allowed()
         if not is_allowed:
             self.refused += 1
         if not is_allowed and len(request) == _ZAP_PARTS:
@@ -138,42 +147,45 @@ def write_curve_keys(path: Path) -> Path:
 
 def read_secret_key(path: Path) -> bytes:
     """Read this end's secret key. Raises :class:`TransportError` if the file has none, or is open to others."""
-    lines = _entries(path, read_private(path))
+    try:
+        lines = entries(read_private(path), path)
+    except TextFileError as error:
+        raise TransportError(str(error)) from None
     if len(lines) != 1:
         raise TransportError(f"{path}: holds {len(lines)} lines: give this end's secret CURVE key alone")
-    return _checked_key(lines[0])
+    keys, flaws = _select_keys(lines)
+    if flaws:
+        raise TransportError(flaws[0])
+    return keys[0]
 
 
 def read_public_keys(path: Path) -> list[bytes]:
     """Read one public key per line, and ignore any text after it. Raises :class:`TransportError`."""
-    keys = _listed_keys(path)
-    if not keys:
-        raise TransportError(f"{path}: holds no key: write one public key a line into it")
-    return keys
-
-
-def _listed_keys(path: Path) -> list[bytes]:
     try:
-        raw = settings_files.read(path, is_watched=True).content
-    except OSError as error:
-        raise TransportError(f"{path}: {error.strerror}") from None
-    return [_checked_key(entry) for entry in _entries(path, raw)]
-
-
-def _entries(path: Path, raw: bytes) -> list[SettingsLine]:
-    try:
-        # A Z85 key may contain a ``#``, but cannot begin with it, since five characters encode only 32 bits.
-        return entries(raw, path)
-    except TextFileError as error:
+        return read_keys(path, _select_keys)
+    except AccessFileError as error:
         raise TransportError(str(error)) from None
 
 
-def _checked_key(entry: SettingsLine) -> bytes:
-    key = entry.text.split()[0]
+def _select_keys(lines: list[SettingsLine]) -> tuple[list[bytes], list[str]]:
+    """Return the key of each line that begins with one, and a message for each other line.
+
+    A Z85 key may contain a ``#``, but cannot begin with it, since five characters encode only 32 bits. So no key is
+    taken for a comment.
+    """
+    keys = []
+    flaws = []
+    for line in lines:
+        word = line.text.split()[0]
+        if _is_key(word):
+            keys.append(word.encode())
+        else:
+            flaws.append(f"{line.where}: no CURVE key: it has {_KEY_CHARACTERS} characters of Z85")
+    return keys, flaws
+
+
+def _is_key(word: str) -> bool:
     try:
-        if len(key) == _KEY_CHARACTERS:
-            z85.decode(key)
-            return key.encode()
-    except KeyError, ValueError, OverflowError:
-        pass
-    raise TransportError(f"{entry.where}: no CURVE key: it has {_KEY_CHARACTERS} characters of Z85")
+        return len(word) == _KEY_CHARACTERS and bool(z85.decode(word))
+    except KeyError, ValueError, OverflowError, struct.error:
+        return False

@@ -5,16 +5,23 @@ also checks that the certificate names the host that it connects to. The private
 users. ``plain+tcp://`` with a shared secret derives its certificates from that secret.
 """
 
+import base64
 import ssl
+from collections.abc import Iterable
+from functools import partial
+from itertools import takewhile
 from typing import Final
 
 from . import settings_files
+from .access_file import AccessFile, AccessFileError, NoKeyError, read_keys
 from .base import TransportError
 from .renewal import AutoReloaded
 from .secret_keys import tls_context
 from .security import Security, TlsFiles, read_private
+from .text_file import SettingsLine
 from .tls_socket import IsolatedTlsSocket
 
+_CERTIFICATE_LABELS: Final = ("CERTIFICATE", "X509 CERTIFICATE", "TRUSTED CERTIFICATE")
 _SAME_CA: Final = "both ends need the --tls-ca that signed the other's certificate"
 _REMEDY_BY_KEYWORD: Final = {
     "expired": "renew the certificate",
@@ -41,8 +48,14 @@ def explain(error: OSError) -> str:
 def renewed_context(endpoint: str, security: Security, *, is_server: bool) -> AutoReloaded[ssl.SSLContext] | None:
     """Return the context for ``endpoint``, which is rebuilt when its files change, or None for a link without TLS."""
     if (files := security.tls) is not None:
-        make = server_context if is_server else client_context
-        return AutoReloaded([files.ca, files.certificate, files.key], lambda: make(files))
+        check_files(files)
+        protocol = ssl.PROTOCOL_TLS_SERVER if is_server else ssl.PROTOCOL_TLS_CLIENT
+        authorities = AccessFile(files.ca, _select_certificates)
+        return AutoReloaded(
+            [files.certificate, files.key],
+            lambda: _build_context(protocol, authorities.current(), files),
+            trusted=(authorities, partial(_build_empty_context, protocol)),
+        )
     if security.encrypts_with_secret(endpoint):
         # A worker keeps its secret until it restarts, as it must on ZeroMQ.
         keys = security.pinned() if is_server else security
@@ -50,33 +63,55 @@ def renewed_context(endpoint: str, security: Security, *, is_server: bool) -> Au
     return None
 
 
-def server_context(files: TlsFiles) -> ssl.SSLContext:
-    """Build the worker's context. Raises :class:`TransportError` naming the file that cannot be used."""
-    context = _context(ssl.PROTOCOL_TLS_SERVER, files)
-    context.num_tickets = 0  # without resumption, every connection presents its certificate
-    return context
-
-
-def client_context(files: TlsFiles) -> ssl.SSLContext:
-    """Build the verifier's context. Raises :class:`TransportError` naming the file that cannot be used."""
-    context = _context(ssl.PROTOCOL_TLS_CLIENT, files)
-    context.check_hostname = True
-    return context
-
-
-def _context(protocol: int, files: TlsFiles) -> ssl.SSLContext:
+def check_files(files: TlsFiles) -> None:
+    """Raise :class:`TransportError` naming the file that cannot be used at a start."""
     for path in (files.ca, files.certificate, files.key):
         if not settings_files.can_reopen(path):
-            raise TransportError(f"{path}: OpenSSL opens this file several times, so it cannot be piped: give its path")
-    read_private(files.key)  # only to check its permissions, since the ssl module takes a path
-    context = ssl.SSLContext(protocol)
+            raise TransportError(f"{path}: this file is opened several times, so it cannot be piped: give its path")
+    try:
+        authorities = read_keys(files.ca, _select_certificates)
+    except NoKeyError:
+        raise TransportError(f"{files.ca}: no CA certificate in PEM form") from None
+    except AccessFileError as error:
+        raise TransportError(str(error)) from None
+    _build_context(ssl.PROTOCOL_TLS_CLIENT, authorities, files)
+
+
+def _select_certificates(lines: list[SettingsLine]) -> tuple[list[bytes], list[str]]:
+    """Return the valid certificates of a PEM file in DER, and a message for each broken one."""
+    certificates = []
+    flaws = []
+    first_lines = {f"-----BEGIN {label}-----" for label in _CERTIFICATE_LABELS}
+    for index, line in enumerate(lines):
+        if line.text in first_lines:
+            body = takewhile(lambda later: not later.text.startswith("-----"), lines[index + 1 :])
+            try:
+                certificate = base64.b64decode("".join(part.text for part in body))
+                ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_verify_locations(cadata=certificate)
+            except ValueError, ssl.SSLError:
+                flaws.append(f"{line.where}: no CA certificate in PEM form: write it again with `openssl x509`")
+            else:
+                certificates.append(certificate)
+    return certificates, flaws
+
+
+def _build_empty_context(protocol: int) -> ssl.SSLContext:
+    """Build a context that demands a certificate and knows no CA, and so trusts nobody."""
+    context = ssl.SSLContext(protocol)  # a client's context checks the host's name
     context.sslsocket_class = IsolatedTlsSocket
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     context.verify_mode = ssl.CERT_REQUIRED
-    try:
-        context.load_verify_locations(files.ca)
-    except OSError as error:
-        raise TransportError(f"{files.ca}: no CA certificate in PEM form: {error}") from None
+    if protocol == ssl.PROTOCOL_TLS_SERVER:
+        context.num_tickets = 0  # without resumption, every connection presents its certificate
+    return context
+
+
+def _build_context(protocol: int, authorities: Iterable[bytes], files: TlsFiles) -> ssl.SSLContext:
+    """Build the context of an end that trusts ``authorities``. Raises :class:`TransportError` for its own files."""
+    read_private(files.key)  # only to check its permissions, since the ssl module takes a path
+    context = _build_empty_context(protocol)
+    for certificate in authorities:
+        context.load_verify_locations(cadata=certificate)
     try:
         context.load_cert_chain(files.certificate, files.key)
     except OSError as error:

@@ -1,22 +1,23 @@
 """The middleware that gives each request its id, its access log line and a last-resort error, and checks its API key.
 
 It is plain ASGI, because Starlette's BaseHTTPMiddleware would put a queue between a stream and its client. Every answer
-has an `x-request-id`, and a client's own id is echoed only if it is short and plain ASCII. Keys are compared as
-digests, in constant time.
+has an `x-request-id`, and a client's own id is echoed only if it is short and plain ASCII.
 """
 
-import hmac
 import json
 import logging
 import re
 import time
 import uuid
+from collections.abc import Callable
 
 from starlette.datastructures import Headers, MutableHeaders
 from starlette.requests import Request
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-from dspark.process.access.api_keys import KeyFile, digest
+from dspark.models import identity
+from dspark.models.identity import ModelIdentity
+from dspark.process.access.api_keys import NO_VALID_KEY, KeyFile, find_accepted_digest, key_digests
 from dspark.process.output import logs
 from dspark_spark import page_files
 from dspark_spark.http.settings import EndpointSettings
@@ -47,10 +48,14 @@ def cache_scope(request: Request, cache_salt: str | None) -> str:
 
 
 class RequestEnvelope:
-    """Middleware that gives each request an id, normalizes its path, logs it, and turns unhandled errors into 500."""
+    """Middleware that gives each request an id, normalizes its path, logs it, and turns unhandled errors into 500.
 
-    def __init__(self, app: ASGIApp) -> None:
+    A successful POST also gets the identity of the model that has answered it.
+    """
+
+    def __init__(self, app: ASGIApp, identify_model: Callable[[], ModelIdentity] = ModelIdentity) -> None:
         self._app = app
+        self._identify_model = identify_model
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         if scope["type"] != "http":
@@ -71,6 +76,8 @@ class RequestEnvelope:
                 MutableHeaders(scope=message)[REQUEST_ID_HEADER] = request_id
                 if scope["path"].startswith(ANTHROPIC_PATH):
                     MutableHeaders(scope=message)["request-id"] = request_id
+                if status == 200 and scope["method"] == "POST" and (model := self._identify_model()):
+                    MutableHeaders(scope=message)[identity.HEADER] = str(model)
             await send(message)
 
         try:
@@ -111,35 +118,23 @@ class ApiKeyGuard:
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         if scope["type"] == "http" and scope["path"] not in self._open_paths:
-            key_digest = self._find_accepted_digest(Headers(scope=scope))
+            accepted_digests = self._keys + (self._file.digests() if self._file else ())
+            key_digest = find_accepted_digest(Headers(scope=scope).get, accepted_digests)
             if key_digest is None:
                 await _unauthorized().response()(scope, receive, send)
                 return
             access_record(scope)["key"] = key_digest.hex()[:12]
         await self._app(scope, receive, send)
 
-    def _find_accepted_digest(self, headers: Headers) -> bytes | None:
-        """Return the digest of the request's key, or None if that key is not valid."""
-        scheme, _, key = headers.get("authorization", "").partition(" ")
-        bearer = key if scheme.lower() == "bearer" else ""
-        keys = filter(None, (bearer.strip(), headers.get("x-api-key", "").strip()))
-        # Headers are decoded as Latin-1. Clients encode a non-ASCII key as Latin-1 or UTF-8, so both are tried.
-        sent_digests = [digest(sent_key.encode(coding)) for sent_key in keys for coding in ("utf-8", "latin-1")]
-        # Every key is compared, so that the response time does not reveal which one matched.
-        accepted_digests = self._keys + (self._file.digests() if self._file else ())
-        matches = [
-            key_digest
-            for key_digest in accepted_digests
-            for sent_digest in sent_digests
-            if hmac.compare_digest(sent_digest, key_digest)
-        ]
-        return matches[0] if matches else None
+
+def guard_metrics_port(app: ASGIApp, settings: EndpointSettings) -> ASGIApp:
+    """Make a second port, which serves only metrics, ask for the keys that the endpoint's /metrics asks for."""
+    http = settings.http
+    if http.public_metrics or not settings.asks_for_key:
+        return app
+    key_file = KeyFile(http.api_key_file) if http.api_key_file else None
+    return ApiKeyGuard(app, key_file, key_digests(http.api_key or ()), open_paths=frozenset())
 
 
 def _unauthorized() -> ApiError:
-    return ApiError(
-        401,
-        "no valid API key; send it as 'Authorization: Bearer <key>' or 'x-api-key: <key>'",
-        code="invalid_api_key",
-        headers={"WWW-Authenticate": "Bearer"},
-    )
+    return ApiError(401, NO_VALID_KEY, code="invalid_api_key", headers={"WWW-Authenticate": "Bearer"})

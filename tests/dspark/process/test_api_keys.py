@@ -129,17 +129,6 @@ def test_a_client_skips_a_label_but_may_send_a_word(key_file, text, key):
     assert api_keys.key_to_send(key_file) == key
 
 
-def test_a_file_that_stays_missing_has_no_keys(key_file, monkeypatch):
-    monkeypatch.setattr(api_keys, "MISSING_GRACE_S", 3600)
-    running = api_keys.KeyFile(key_file)
-    moved = key_file.rename(key_file.with_name("moved"))
-    assert len(running.digests()) == 2
-    monkeypatch.setattr(api_keys, "MISSING_GRACE_S", 0)
-    assert running.digests() == ()
-    moved.rename(key_file)
-    assert len(running.digests()) == 2
-
-
 def test_a_file_that_all_can_read_may_hold_only_hashes(key_file, monkeypatch):
     monkeypatch.delenv("KUBERNETES_SERVICE_HOST", raising=False)
     running = api_keys.KeyFile(key_file)

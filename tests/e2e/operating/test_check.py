@@ -9,6 +9,7 @@ import time
 from contextlib import closing, contextmanager
 from copy import replace
 from datetime import UTC, datetime, timedelta
+from types import SimpleNamespace
 
 import pytest
 
@@ -17,7 +18,7 @@ from dspark.process.access import certificates
 from dspark.process.access.refusals import ModelNames
 from dspark.targets.source import open_target
 from dspark_proto import spoken_versions
-from dspark_proto.transports import Security, endpoint, open_client, open_server, zmq, zmq_monitor
+from dspark_proto.transports import Security, access_file, curve, endpoint, open_client, open_server, zmq, zmq_monitor
 from dspark_spark.drafting.draft_link import DraftLink
 from dspark_spark.monitoring.metrics import ServerMetrics
 from dspark_workers.server import run_step
@@ -200,8 +201,9 @@ def test_curve_mistakes_differ_and_the_list_of_clients_is_followed(parts, own_ke
         assert "to both or to neither" in problem(address)
         assert "--curve-clients" in problem(address, new)
         assert public in events("dspark_workers")[0]["message"]
-        listed.write_text("half a line")
-        assert problem(address, known) is None
+        listed.write_text(f"office:\n{public}\n")
+        assert problem(address, new) is None
+        assert "--curve-clients" in problem(address, known)
         listed.write_text(f"\ufeff{public}\r\n")
         assert problem(address, new) is None
         assert "--curve-clients" in problem(address, known)
@@ -223,6 +225,46 @@ def test_tls_mistakes_differ_and_a_worker_takes_a_new_certificate(parts, own_key
     assert report.problem is None
     assert "the certificate of the worker ends on" in report.warnings[-1]
     assert {(one["verifier"], one["cause"]) for one in events("dspark_workers")} == {("127.0.0.1", "tls")}
+
+
+@pytest.mark.parametrize("change", ["a broken block", "a broken own certificate", "no file"])
+def test_a_revoked_ca_is_out_whatever_else_is_broken(parts, own_keys, change, monkeypatch):
+    monkeypatch.setattr(access_file, "GRACE_S", 0)
+    files = own_keys.tls_of("worker").tls
+    trusted = files.ca.with_name("trusted.pem")
+    revoked_ca, other_ca = (own_keys.tls_of("spark", name).tls.ca.read_text() for name in ("ca", "other"))
+    broken_block = "-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n"
+    certificate = files.certificate.read_text()
+    trusted.write_text(revoked_ca + other_ca)
+    with serving(parts, "tls+tcp", Security(tls=replace(files, ca=trusted))) as address:
+        assert problem(address, own_keys.tls_of("spark")) is None
+        if change == "no file":
+            trusted.unlink()
+        elif change == "a broken block":
+            trusted.write_text(broken_block + other_ca)
+        else:
+            files.certificate.write_text(broken_block)
+            trusted.write_text(other_ca)
+        assert problem(address, own_keys.tls_of("spark")) is not None
+        files.certificate.write_text(certificate)
+        trusted.write_text(broken_block + revoked_ca)
+        assert problem(address, own_keys.tls_of("spark")) is None
+
+
+def test_a_verifier_forgets_a_worker_s_key_that_has_left_its_file(own_keys):
+    server_keys = []
+
+    def set_option(option, value):
+        if option == curve.zmq.CURVE_SERVERKEY:
+            server_keys.append(value)
+
+    keys = curve.connect_curve(SimpleNamespace(setsockopt=set_option), own_keys.curve_of("spark", "worker.pub"))
+    file = own_keys.curve / "worker.pub"
+    worker_key = file.read_bytes().strip()
+    for text in (b"revoked:\n", b"office:\n" + worker_key):
+        file.write_bytes(text)
+        keys.current()
+    assert [key == worker_key for key in server_keys] == [True, False, True]
 
 
 @pytest.mark.parametrize("scheme", ["tcp", "tls+tcp"])
