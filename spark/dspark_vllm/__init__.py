@@ -15,6 +15,12 @@ There is no such plugin for SGLang. Going by the source of SGLang 1.0.1, one wou
 import logging
 
 METHOD = "dspark_remote"
+KEY_GUARD = "dspark_vllm.key_guard.KeyGuard"
+"""The value of vLLM's --middleware that guards all routes."""
+KEY_FILE_VARIABLE = "DSPARK_VLLM_API_KEY_FILE"
+"""Names the file with the API keys of that guard, and of the plugin's `metrics_port`."""
+PUBLIC_METRICS_VARIABLE = "DSPARK_VLLM_PUBLIC_METRICS"
+"""Is 1 if both are to serve /metrics without a key."""
 
 
 def register() -> None:

@@ -16,14 +16,16 @@ from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
-from prometheus_client import REGISTRY, CollectorRegistry, Metric, generate_latest, start_http_server
+from prometheus_client import CONTENT_TYPE_LATEST, REGISTRY, CollectorRegistry, Metric, generate_latest
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily
 from prometheus_client.parser import text_string_to_metric_families
 from prometheus_client.registry import Collector
 
 from dspark.errors import UserError
+from dspark.process.health import monitoring_port
 from dspark_spark.drafting.kept_contexts import KeptContexts
 from dspark_spark.monitoring.metrics import ServerMetrics
+from dspark_vllm import PUBLIC_METRICS_VARIABLE, key_guard
 from dspark_vllm.options import PluginOptions
 
 logger = logging.getLogger(__name__)
@@ -131,14 +133,24 @@ def serve_series(series: DraftingSeries, options: PluginOptions) -> Iterator[Non
         def handle(self) -> None:
             self.request.sendall(generate_latest(registry))
 
+    def answer(path: str) -> monitoring_port.Answer:
+        if path in monitoring_port.HEALTH_PATHS:  # they need no key
+            return 404, "text/plain", b"this port serves /metrics\n"
+        return 200, CONTENT_TYPE_LATEST, generate_latest(registry)
+
     with ExitStack() as stack:
         if options.metrics_port is not None:
             port = options.metrics_port + series.engine
+            access = monitoring_port.PortAccess(
+                api_key_file=key_guard.read_key_file_variable(),
+                no_api_key=False,
+                public_metrics=key_guard.are_metrics_public(),
+                remedy=f"set vLLM's VLLM_API_KEY, or {PUBLIC_METRICS_VARIABLE}=1",
+            )
             try:
-                http, _ = start_http_server(port, options.metrics_host, registry)
+                stack.enter_context(monitoring_port.serve(answer, options.metrics_host, port, access))
             except OSError as error:
                 raise UserError(f"speculator_options.metrics_port {port}: {error.strerror}: give another") from None
-            stack.callback(stack.enter_context(http).shutdown)
         try:
             path = Path(os.environ[DIRECTORY], str(series.engine))
             path.unlink(missing_ok=True)

@@ -38,6 +38,8 @@ VARIABLES = {
     "DSPARK_RELAY_SECRET": "A router and its replicas need the same value, which encrypts their link. The launcher and "
     "`--data-parallel-size` set it.",
     "VLLM_API_KEY": "It is the server's API key if neither `--api-key-file` nor `--api-key` is given.",
+    "DSPARK_VLLM_API_KEY_FILE": "It names the API keys of [dspark's guard for vLLM](vllm-plugin.md#api-keys).",
+    "DSPARK_VLLM_PUBLIC_METRICS": "`1` makes that guard, and the plugin's `metrics_port`, serve `/metrics` to anybody.",
     "DSPARK_PROGRESS_DEADLINE_S": "This is the default of `--progress-deadline-s`. It also holds for `run`, `join` "
     "and `worker`.",
     "DSPARK_NATIVE": "`0` turns off all compiled code, so that Python and torch do its work.",

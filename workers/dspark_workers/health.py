@@ -6,13 +6,9 @@ request for drafts, and an *epoch* is a process's random id.
 
 import json
 import logging
-import socket
-import threading
 from collections import Counter
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
-from http.server import BaseHTTPRequestHandler
-from socketserver import ThreadingTCPServer
+from contextlib import ExitStack, contextmanager
 from typing import Any
 
 from prometheus_client import CONTENT_TYPE_LATEST, CollectorRegistry, generate_latest
@@ -20,15 +16,16 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metri
 
 from dspark import __version__
 from dspark.errors import HungError, UserError
+from dspark.process.health import monitoring_port
 from dspark.process.health.alarms import Alarms
 from dspark.process.health.process_metrics import ProcessCollector
 from dspark.process.health.watchdog import Watchdog
 from dspark.process.output import logs
+from dspark.startup.settings import WorkerHttp
 from dspark_workers.worker import Worker
 
 logger = logging.getLogger(__name__)
 
-CLIENTS_MAX = 32
 _METRIC_PREFIX = "dspark:worker_"
 _HELP_BY_COUNTER = {
     "rounds": "Proposals sent",
@@ -72,7 +69,7 @@ class WorkerHealth:
             return "stuck"
         return "draining" if self.is_draining else "ready"
 
-    def answer(self, path: str) -> tuple[int, str, bytes]:
+    def answer(self, path: str) -> monitoring_port.Answer:
         """Return the status code, the content type and the body for a GET of `path`."""
         if path == "/metrics":
             return 200, CONTENT_TYPE_LATEST, generate_latest(self._registry)
@@ -139,63 +136,22 @@ def _describe_verifiers(worker: Worker) -> list[dict[str, Any]]:
     ]
 
 
-class _Server(ThreadingTCPServer):
-    allow_reuse_address = daemon_threads = True
-    request_queue_size = CLIENTS_MAX
-
-    def __init__(self, health: WorkerHealth, host: str, port: int) -> None:
-        self.health = health
-        self.address_family = socket.AF_INET6 if ":" in host else socket.AF_INET
-        self._client_permits = threading.Semaphore(CLIENTS_MAX)
-        super().__init__((host, port), _Handler)
-
-    def verify_request(self, request: Any, client_address: Any) -> bool:
-        return self._client_permits.acquire(blocking=False)
-
-    def finish_request(self, request: Any, client_address: Any) -> None:
-        try:
-            with suppress(OSError):  # the client has left
-                super().finish_request(request, client_address)
-        finally:
-            self._client_permits.release()
-
-
-class _Handler(BaseHTTPRequestHandler):
-    server: _Server
-    timeout = 5
-
-    def do_GET(self) -> None:
-        code, content_type, body = self.server.health.answer(self.path.partition("?")[0].rstrip("/"))
-        self.send_response_only(code)
-        self.send_header("Content-Type", content_type)
-        self.send_header("Content-Length", str(len(body)))
-        self.end_headers()
-        if self.command == "GET":
-            self.wfile.write(body)
-
-    do_HEAD = do_GET
-
-    def log_message(self, format: str, *args: Any) -> None:
-        logger.debug(format, *args)
-
-
 @contextmanager
-def serve_health(health: WorkerHealth, host: str, port: int | None) -> Iterator[None]:
-    """Serve the endpoints during a `with` block, unless `port` is None. Raises UserError if it cannot be bound."""
-    if port is None:
+def serve_health(health: WorkerHealth, http: WorkerHttp) -> Iterator[None]:
+    """Serve the routes during a `with` block, if there is a port. Raises UserError if it cannot be bound.
+
+    A key file with a flaw does not stop the start, because drafts matter more than metrics. The log names the flaw.
+    """
+    with ExitStack() as stack:
+        if http.http_port is not None:
+            access = monitoring_port.PortAccess(
+                http.api_key_file, http.no_api_key, http.public_metrics, remedy="give the worker --api-key-file"
+            )
+            try:
+                url = stack.enter_context(monitoring_port.serve(health.answer, http.http_host, http.http_port, access))
+            except (OSError, TypeError) as error:
+                options = f"--http-host {http.http_host} --http-port {http.http_port}"
+                remedy = "give an address of this machine and a free port"
+                raise UserError(f"{options}: {error.args[-1]}: {remedy}") from None
+            logger.info("health and metrics: %s", url, extra=logs.event("http_listening", url=url))
         yield
-        return
-    try:
-        server = _Server(health, host.strip("[]"), port)
-    except (OSError, TypeError) as error:  # TypeError: a name that cannot be encoded
-        remedy = "give an address of this machine and a free port"
-        raise UserError(f"--http-host {host} --http-port {port}: {error.args[-1]}: {remedy}") from None
-    with server:
-        threading.Thread(target=server.serve_forever, args=(0.2,), name="dspark-health", daemon=True).start()
-        bound_host, bound_port = server.socket.getsockname()[:2]
-        url = f"http://[{bound_host}]:{bound_port}" if ":" in bound_host else f"http://{bound_host}:{bound_port}"
-        logger.info("health and metrics: %s", url, extra=logs.event("http_listening", url=url))
-        try:
-            yield
-        finally:
-            server.shutdown()

@@ -340,7 +340,7 @@ def serve(settings: WorkerSettings, on_ready: Callable[[str], None]) -> None:
 
     health = WorkerHealth(settings.slots, exit_if_restartable)
     with (
-        serve_health(health, settings.http.http_host, settings.http.http_port),
+        serve_health(health, settings.http),
         certificates.watch_expiry(settings.security.tls, health.alarms),
         device_health.probe_on_error(settings.engine_options.device),
         ExitStack() as files,

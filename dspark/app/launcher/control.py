@@ -116,7 +116,7 @@ class ClusterControl:
         if launcher := self._find_paused_launcher():
             remedy = f"continue it with `fg` or `kill -CONT {launcher.pid}`, or end the cluster with `dspark stop`"
             return f"its launcher is paused, so nobody watches the roles: {remedy}"
-        if "protocol" in record:  # older launchers write no `protocol`, and do not renew their record
+        if "protocol" in record:  # nobody renews the record of a queued job, which has no launcher yet
             renewed_at_s = self.folder.renewed_at_s()
             age_s = time.time() - renewed_at_s
             if abs(age_s) > OLD_RECORD_S and not self._is_renewed_after(renewed_at_s):

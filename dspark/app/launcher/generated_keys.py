@@ -24,12 +24,14 @@ from dspark.app.launcher.cluster import GENERATED, LINK_PROTECTIONS, SPARK, WORK
 from dspark.errors import UserError
 from dspark.process.access import secret_files
 from dspark.process.access.api_keys import read_key_variable
+from dspark_proto.transports.access_file import AccessFile
 
 LINK_SECRET = "link-secret"
 API_KEY = "api-key"
 ROUTER_SECRET = "router-secret"
 """The secret between the router and its replicas. Only on Kubernetes is it stored with the other two keys."""
 _FILE_NAMES = {"--secret-file": LINK_SECRET, "--api-key-file": API_KEY}
+_ACCESS_FLAGS = ("--api-key-file", "--no-api-key")
 
 
 def add_missing(cluster: ClusterSpec) -> ClusterSpec:
@@ -42,6 +44,23 @@ def add_missing(cluster: ClusterSpec) -> ClusterSpec:
         for name in names:
             path = f"{GENERATED}/{_FILE_NAMES[flag]}"
             services[name] = replace(services[name], options={flag: (path,), **services[name].options})
+    return _guard_pools(replace(cluster, services=services))
+
+
+def _guard_pools(cluster: ClusterSpec) -> ClusterSpec:
+    """Return the cluster with an API key for the metrics of each pool for which the user has chosen nothing.
+
+    A pool follows the first group that uses it, so that Prometheus needs a single key.
+    """
+    services = dict(cluster.services)
+    for pool in cluster.services.values():
+        if pool.kind != WORKER or _has_chosen_access(cluster, pool):
+            continue
+        group_options = next((group.options for group in services.values() if pool.name in group.pools), {})
+        access = {flag: group_options[flag] for flag in _ACCESS_FLAGS if flag in group_options}
+        if not access and _leaves_loopback(cluster):
+            access = {"--api-key-file": (f"{GENERATED}/{API_KEY}",)}
+        services[pool.name] = replace(pool, options={**access, **pool.options})
     return replace(cluster, services=services)
 
 
@@ -77,13 +96,22 @@ def read_or_create(cluster_name: str, file_name: str) -> str:
         raise UserError(f"{path}: {error}: delete that file, or set XDG_STATE_HOME to a folder of yours") from None
 
 
-def read_originals(cluster_name: str) -> dict[str, str]:
-    """Return the text of the original key files by name. An unreadable API key file counts as empty."""
-    texts = {API_KEY: ""}
-    for file_name in _FILE_NAMES.values():
+class OriginalKeys:
+    """Follows the original files of a cluster's generated keys, for the hosts' copies."""
+
+    def __init__(self, cluster_name: str) -> None:
+        self._link_secret = original(cluster_name, LINK_SECRET)
+        # The roles judge the lines, and log their flaws.
+        self._api_keys = AccessFile(original(cluster_name, API_KEY), lambda lines: ([line.text for line in lines], []))
+
+    def read(self, file_name: str) -> str | None:
+        """Return the text that the copies must have, or None if they are to stay as they are."""
+        if file_name == API_KEY:
+            # An empty copy would begin a second grace period on its host.
+            return "".join(f"{line}\n" for line in self._api_keys.current()) or "# no keys\n"
         with suppress(OSError, UnicodeDecodeError):
-            texts[file_name] = original(cluster_name, file_name).read_text("utf-8")
-    return texts
+            return self._link_secret.read_text("utf-8") or None
+        return None
 
 
 def describe_access(cluster: ClusterSpec, key_place: str) -> list[str]:
@@ -139,9 +167,9 @@ def _find_services_needing_api_key(cluster: ClusterSpec) -> set[str]:
     return names
 
 
-def _has_chosen_access(cluster: ClusterSpec, group: ServiceSpec) -> bool:
-    """Return whether the user has given a group its API keys, or has set `no_api_key`."""
-    if "--api-key-file" in group.options or "--no-api-key" in group.options:
+def _has_chosen_access(cluster: ClusterSpec, service: ServiceSpec) -> bool:
+    """Return whether the user has given a group or a pool its API keys, or has set `no_api_key`."""
+    if any(flag in service.options for flag in _ACCESS_FLAGS):
         return True
     return cluster.backend == "local" and read_key_variable() is not None  # its roles inherit the variable
 

@@ -7,7 +7,7 @@ together, whatever their releases. Any other part is refused before a running pr
 `status`, `logs` and `stop` need only the cluster's stored record, and work with a launcher of any version.
 """
 
-VERSION = 2
+VERSION = 3
 """Raise this with every change that a part of the previous release would not understand."""
 
 OTHER_VERSION = (

@@ -34,6 +34,7 @@ from dspark.startup.capacity import WORKER_SLOTS
 from dspark.startup.settings.endpoint import SHUTDOWN_TIMEOUT_VARIABLE
 from dspark_proto.transports.endpoint import Address
 from dspark_spark.requests import router_protocol
+from dspark_vllm import PUBLIC_METRICS_VARIABLE
 
 DEFAULT_PORTS = {"port": 7777, "http_port": 8100, "master_port": 29500}
 """The default ports, for backends that cannot ask a host for free ports."""
@@ -210,10 +211,13 @@ class ClusterLayout:
         return RoleCommand(words, {**env, **service.env, **host.env})
 
     def _endpoint_variables(self, service: ServiceSpec) -> dict[str, str]:
-        """Return the variables with a group's drain timeout, its inherited port, and its trusted proxies."""
+        """Return the variables with a group's drain timeout, open metrics, inherited port and trusted proxies."""
         variables = {}
         if service.kind == SPARK:
             variables[SHUTDOWN_TIMEOUT_VARIABLE] = str(self.cluster.deadlines.stop_s)
+        is_keyless = "--no-api-key" in service.options and "--api-key-file" not in service.options
+        if service.kind == VLLM and (is_keyless or "--public-metrics" in service.options):
+            variables[PUBLIC_METRICS_VARIABLE] = "1"
         if self.inherited_port is not None:
             variables[INHERITED_PORT_VARIABLE] = str(self.inherited_port)
         router = self.cluster.router
@@ -316,7 +320,8 @@ class ClusterLayout:
         for switch in ("--digest-whole-files", "--private-network"):
             if options.pop(switch, None) is not None:
                 plugin_options[switch[2:].replace("-", "_")] = True
-        options.pop("--no-api-key", None)
+        for switch in ("--no-api-key", "--public-metrics", "--no-public-metrics"):
+            options.pop(switch, None)
         plugin_options |= {key: config.pop(key) for key in PLUGIN_FIELDS if key in config}
         if replica.service.uses_prompt_lookup:
             options["--speculative-config"] = (json.dumps(replica.service.speculative),)

@@ -42,6 +42,7 @@ _VLLM_FLAGS = (
     "--digest-whole-files",
     "--private-network",
     "--no-api-key",
+    "--public-metrics",
     *KEY_FILES,
 )
 _LENDER_FLAGS = ("--secret-file", "--threads", "--lend-cache-gib", "--log-level", "--log-format")

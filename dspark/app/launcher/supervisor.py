@@ -265,9 +265,11 @@ class ClusterSupervisor:
 
     async def _keep_sending_keys(self) -> None:
         """Pass changes of the generated keys' files on to the hosts that have copies."""
+        originals = generated_keys.OriginalKeys(self._cluster.name)
         while True:
             await asyncio.sleep(COMPARE_INTERVAL_S)
-            texts = generated_keys.read_originals(self._cluster.name)
+            file_names = {file_name for link in self._links.values() for file_name in link.sent_keys}
+            texts = {file_name: text for file_name in file_names if (text := originals.read(file_name))}
             sends = [
                 link.send_key(file_name, text)
                 for link in self._links.values()

@@ -1,59 +1,49 @@
 """Wraps `vllm serve` for `dspark launch`, so that every node of a replica can be started with the same options."""
 
 import os
-import re
 import sys
-from importlib import metadata
-from pathlib import Path
 
 from dspark import system
 from dspark.app.launcher import gpus
-from dspark.app.launcher.probes import read_plaintext_key
+from dspark.errors import UserError
+from dspark.process.access import api_keys, secret_files
+from dspark.process.files.user_folders import expand_home
+from dspark_vllm import KEY_FILE_VARIABLE, KEY_GUARD
 
-DRAIN_VARIABLE = "DSPARK_VLLM_DRAIN_S"
-"""Holds the seconds that vLLM gets to drain (finish its requests) after SIGTERM. Otherwise it aborts them."""
-DRAIN_MARKER_VARIABLE = "DSPARK_VLLM_DRAIN_MARKER"
-"""Names a marker file to create if vLLM will drain, so that a pod's preStop hook need not wait for the requests."""
-FIRST_DRAINING_RELEASE = (0, 18)
+_RUST_FRONT_END_VARIABLE = "VLLM_USE_RUST_FRONTEND"
 
 
 def main(argv: list[str]) -> None:
-    """Replace this process with `vllm serve`. All nodes but node 0 get --headless."""
+    """Replace this process with `vllm serve`. `argv` begins with the model. All nodes but node 0 get --headless."""
     system.fork_if_first_process()  # in a pod this is process 1, which must act as init
     is_headless = "--node-rank" in argv and argv[argv.index("--node-rank") + 1] != "0"
-    if "--api-key-file" in argv:  # a file keeps the API key out of the command line
-        flag_position = argv.index("--api-key-file")
-        if not is_headless:
-            if (key := read_plaintext_key(argv[flag_position + 1])) is None:
-                raise SystemExit("api_key_file: vLLM cannot use hashes: add a key as it is")
-            os.environ["VLLM_API_KEY"] = key
-        del argv[flag_position : flag_position + 2]
-    gpus.rotate_visible_gpus()  # vLLM takes the first GPUs that it sees, so this process's GPUs must come first
-    serve_command = [sys.executable, "-P", "-m", "vllm.entrypoints.cli.main", "serve"]
-    if is_headless:
-        argv.append("--headless")
-    else:
-        argv += _prepare_drain(argv)
-    os.execv(sys.executable, [*serve_command, *argv])
-
-
-def _prepare_drain(argv: list[str]) -> list[str]:
-    """Create the marker file and return the option that makes vLLM drain, if draining is requested and supported."""
-    drain_s = os.environ.get(DRAIN_VARIABLE)
-    has_timeout_option = any(word.replace("_", "-").startswith("--shutdown-timeout") for word in argv)
-    if not drain_s or has_timeout_option or _vllm_release() < FIRST_DRAINING_RELEASE:
-        return []
-    if marker := os.environ.get(DRAIN_MARKER_VARIABLE):
-        Path(marker).touch()
-    return ["--shutdown-timeout", drain_s]
-
-
-def _vllm_release() -> tuple[int, ...]:
-    """Return vLLM's major and minor version, or () if it runs from a source tree."""
+    model, *options = argv
+    if "--api-key-file" in options:
+        flag_position = options.index("--api-key-file")
+        os.environ[KEY_FILE_VARIABLE] = str(expand_home(options[flag_position + 1]).absolute())
+        del options[flag_position : flag_position + 2]
     try:
-        return tuple(map(int, re.findall(r"\d+", metadata.version("vllm"))[:2]))
-    except metadata.PackageNotFoundError:
-        return ()
+        options = [*options, "--headless"] if is_headless else [*_prepare_guard(options), *options]
+    except UserError as error:
+        raise SystemExit(f"dspark: {error}") from None
+    gpus.rotate_visible_gpus()  # vLLM takes the first GPUs that it sees, so this process's GPUs must come first
+    os.execv(sys.executable, [sys.executable, "-P", "-m", "vllm.entrypoints.cli.main", "serve", model, *options])
+
+
+def _prepare_guard(options: list[str]) -> list[str]:
+    """Return the option that makes all of vLLM's routes ask for a key, if there are keys. Raises UserError."""
+    if key_file := os.environ.get(KEY_FILE_VARIABLE):
+        api_keys.read_api_keys(expand_home(key_file))
+        # Only the guard knows this key. Should vLLM ever skip the guard, the launcher's first request fails.
+        os.environ[api_keys.KEY_VARIABLE] = secret_files.generate()
+    elif api_keys.read_key_variable() is None:
+        return []
+    if "--grpc" in options or os.environ.setdefault(_RUST_FRONT_END_VARIABLE, "0") != "0":
+        raise UserError(
+            "only vLLM's HTTP front end in Python can ask for an API key on all routes: "
+            f"remove --grpc and {_RUST_FRONT_END_VARIABLE}, or give the group `no_api_key: true`"
+        )
+    return ["--middleware", KEY_GUARD]
 
 
 if __name__ == "__main__":

@@ -2,6 +2,7 @@
 
 from dataclasses import dataclass
 from enum import StrEnum
+from pathlib import Path
 from typing import Annotated, ClassVar
 
 from typer import Option
@@ -50,6 +51,13 @@ class WorkerHttp:
     http_port: Annotated[
         int | None, Option(min=0, max=65535, help="Serve /health, /ready, /metrics and /version on this port.")
     ] = None
-    http_host: Annotated[str, Option(help="The interface for --http-port. That port asks for no API key.")] = (
-        "127.0.0.1"
-    )
+    http_host: Annotated[
+        str, Option(help="The interface for --http-port. Beyond loopback, /metrics and /version need an API key.")
+    ] = "127.0.0.1"
+    api_key_file: Annotated[
+        Path | None, Option(help="A file with the API keys for /metrics and /version, as for `dspark serve`.")
+    ] = None
+    no_api_key: Annotated[
+        bool, Option("--no-api-key", help="Serve /metrics and /version without an API key, even beyond loopback.")
+    ] = False
+    public_metrics: Annotated[bool, Option(help="Serve /metrics without an API key.")] = False

@@ -58,8 +58,6 @@ def test_every_variable_of_ours_is_listed():
         "DSPARK_RANK",
         "DSPARK_REPLICA",
         "DSPARK_STORED_TARGET",
-        "DSPARK_VLLM_DRAIN_MARKER",
-        "DSPARK_VLLM_DRAIN_S",
         "DSPARK_VLLM_METRICS",
         "DSPARK_WORKER_TELLS_PARENT",
     }

@@ -16,6 +16,7 @@ from dspark.app.router.metrics import RouterMetrics
 from dspark.app.router.scheduler import RouterScheduler
 from dspark.bench.metrics_reading import MetricsReading
 from dspark.errors import UserError
+from dspark.startup.settings import WorkerHttp
 from dspark_spark import ui
 from dspark_workers import health
 from tests.e2e.operating.conftest import spark_arguments
@@ -105,7 +106,7 @@ def test_a_taken_health_port_names_the_option(deployment):
     taken = httpx.URL(deployment.worker_url).port
     with (
         pytest.raises(UserError, match=f"--http-port {taken}"),
-        health.serve_health(health.WorkerHealth(1), "127.0.0.1", taken),
+        health.serve_health(health.WorkerHealth(1), WorkerHttp(http_port=taken)),
     ):
         pass
 

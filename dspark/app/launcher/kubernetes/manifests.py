@@ -5,7 +5,7 @@ is a `ServiceSpec`. A *role* is one process of a replica.
 
 A deleted pod of a group first waits until it gets no new requests, and then finishes its requests within `stop_s`.
 vLLM does that through `--shutdown-timeout`. A vLLM pod instead waits for all of `stop_s` if it is not its replica's
-first pod, if its image has a vLLM before 0.18, or if the group's `args` give that option.
+first pod, or if the group's `args` give that option.
 """
 
 import json
@@ -39,7 +39,6 @@ from dspark.app.launcher.role_commands import (
     router_options,
     worker_line,
 )
-from dspark.app.launcher.vllm_role import DRAIN_MARKER_VARIABLE, DRAIN_VARIABLE
 from dspark.app.router import control
 from dspark.app.serving.common_kv import ReplicaKvAdvice
 from dspark.errors import UserError
@@ -63,8 +62,6 @@ MODELS_FOLDER = "/models"
 ROUTER_FOLDER = "/run/dspark/router"
 ROUTER_REQUESTS = {"cpu": "100m", "memory": "384Mi"}
 """The router's default requests. A pod without requests is among the first that a node under pressure evicts."""
-DRAIN_MARKER = "/dev/shm/dspark-vllm-drains"
-"""The file that tells a pod's preStop hook that its vLLM finishes requests after SIGTERM."""
 ENDPOINT_DELAY_S = 10
 """How long a deleted pod goes on accepting requests, until every node has removed it from its Service."""
 DNS_DELAY_S = 35
@@ -433,12 +430,19 @@ class _RoleObjectBuilder(_ObjectBuilder):
             return 0
         return DNS_DELAY_S if self._is_routed else ENDPOINT_DELAY_S
 
+    @property
+    def _sets_vllm_drain(self) -> bool:
+        """Whether it is a vLLM group whose `args` leave --shutdown-timeout to dspark."""
+        has_option = any(word.replace("_", "-").startswith("--shutdown-timeout") for word in self._service.args)
+        return self._service.kind == VLLM and not has_option
+
     def _pre_stop_command(self) -> list[str]:
-        if self._service.kind != VLLM:
-            return ["sleep", str(self._stop_delay_s)]
-        # Only the pod knows whether its image can drain. If it cannot, streams must end before the signal.
-        script = f"sleep {self._stop_delay_s}; [ -e {DRAIN_MARKER} ] || sleep {self._cluster.deadlines.stop_s}"
-        return ["sh", "-c", script]
+        stop_s = self._cluster.deadlines.stop_s
+        if self._service.kind == VLLM and not self._sets_vllm_drain:  # its own timeout may cut the streams
+            return ["sleep", str(self._stop_delay_s + stop_s)]
+        if self._service.kind == VLLM and self._pods_per_replica > 1:  # only the first pod knows of the requests
+            return ["sh", "-c", f'sleep {self._stop_delay_s}; [ "$DSPARK_RANK" = 0 ] || sleep {stop_s}']
+        return ["sleep", str(self._stop_delay_s)]
 
     def _security_context(self, file_context: KubernetesObject) -> KubernetesObject:
         """Return what dspark adds to the pod's securityContext. `file_context` is the cluster file's."""
@@ -496,9 +500,8 @@ class _RoleObjectBuilder(_ObjectBuilder):
             pod_field_paths["DSPARK_REPLICA"] = f"metadata.labels['{replica_label}']"
             words = _with_answers_folder_per_replica(words, replica)
         variables = self._advise().as_variables() | comparison_variables(self._cluster, service) | command.env
-        if service.kind == VLLM:
-            drain = {DRAIN_VARIABLE: str(self._cluster.deadlines.stop_s), DRAIN_MARKER_VARIABLE: DRAIN_MARKER}
-            variables = drain | variables
+        if self._sets_vllm_drain:  # otherwise vLLM aborts its requests at SIGTERM
+            words += ["--shutdown-timeout", str(self._cluster.deadlines.stop_s)]
         env = [{"name": name, "valueFrom": {"fieldRef": {"fieldPath": path}}} for name, path in pod_field_paths.items()]
         env += self._router_variables()
         limits = {"nvidia.com/gpu": len(self._first_replica.ranks) // self._pods_per_replica} if service.on_gpu else {}

@@ -56,7 +56,7 @@ def foreign_error(name: str, cluster_name: str) -> UserError:
 
 
 def read_annotation(live: Mapping[str, KubernetesObject], key: str) -> str | None:
-    """Return the annotation `key` from any `live` object. A cluster from an earlier release has none."""
+    """Return the annotation `key` from any `live` object. There is none if the first launch was interrupted."""
     values = (existing["metadata"].get("annotations", {}).get(key) for existing in live.values())
     return next(filter(None, values), None)
 

@@ -58,7 +58,10 @@ class LocalRecord:
         return ClusterControl(self._folder).is_alive()
 
     def expected_names(self, live: dict[str, KubernetesObject]) -> list[str]:
-        """Return the names of the objects that were last applied. Older releases kept them only in the record."""
+        """Return the names of the objects that were last applied.
+
+        Only the record has them if the first launch was interrupted, or if all Services have been deleted.
+        """
         annotation = read_annotation(live, OBJECTS_ANNOTATION)
         return annotation.split() if annotation else list(self.read().get("objects", ()))
 

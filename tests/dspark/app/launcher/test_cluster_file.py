@@ -234,11 +234,11 @@ def test_a_vllm_group(tmp_path, monkeypatch):
     (tmp_path / "keys").write_text(f"sha256:{'0' * 64}\nthe-only-key-in-clear\n")
     started = []
     monkeypatch.setattr(os, "execv", lambda program, words: started.append(words))
-    monkeypatch.setenv("VLLM_API_KEY", "")
+    monkeypatch.setattr(os, "environ", {})
     for role in ("main.rank0", "main.rank1"):
         vllm_role.main([str(tmp_path / "keys") if "api-keys" in word else word for word in made[role].argv[4:]])
     assert ["--headless" in words for words in started] == [False, True]
-    assert os.environ["VLLM_API_KEY"] == "the-only-key-in-clear"
+    assert ["--middleware" in words for words in started] == [True, False]
     options = json.loads(started[0][started[0].index("--speculative-config") + 1])["speculator_options"]
     assert options == {
         "workers_file": "/state/main.workers",

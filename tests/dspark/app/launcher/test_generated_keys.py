@@ -7,9 +7,10 @@ import httpx
 import pytest
 import yaml
 
-from dspark.app.launcher import generated_keys, local_keys, starting, systemd
+from dspark.app.launcher import generated_keys, inspection, local_keys, starting, systemd
 from dspark.app.launcher.kubernetes import manifests
 from dspark.errors import UserError
+from dspark_proto.transports import access_file
 from tests.dspark.app.launcher.conftest import read
 from tests.dspark.app.launcher.simulation import simulated
 from tests.dspark.app.router.routers import private_network
@@ -37,11 +38,12 @@ def parse(tmp_path, monkeypatch):
     ("text", "expected"),
     [
         ("groups: {g: {ranks: 2}}\nworkers: {p: {}}", {}),
-        (SSH + ROLES, {"g": BOTH, "p": ["link-secret"]}),
+        (SSH + ROLES, {"g": BOTH, "p": BOTH}),
+        (SSH + "workers: {p: {hosts: [a, b]}}", {"p": BOTH}),
         (SSH + ROLES + "secrets: {secret_file: s, api_key_file: k}", {}),
         (SSH + ROLES + "no_api_key: true", {"g": ["link-secret"], "p": ["link-secret"]}),
         (SSH + "groups: {g: {ranks: [a], host: 127.0.0.1}, h: {ranks: [b], engine: vllm}}", {"h": ["api-key"]}),
-        ("network: 10.9.0.0/24\ngroups: {g: {}}\nworkers: {p: {}}", {"g": BOTH, "p": ["link-secret"]}),
+        ("network: 10.9.0.0/24\ngroups: {g: {}}\nworkers: {p: {}}", {"g": BOTH, "p": BOTH}),
         ("router: {host: 0.0.0.0}\ngroups: {g: {}, h: {}}", {name: ["api-key"] for name in ("g", "h", "router")}),
         ("groups: {g: {lenders: 1}}", {"g": ["link-secret"], "g-lender": ["link-secret"]}),
         ("backend: kubernetes\nkubernetes: {image: i}\ngroups: {g: {host: 127.0.0.1}}", {"g": ["api-key"]}),
@@ -50,6 +52,21 @@ def parse(tmp_path, monkeypatch):
 def test_whatever_leaves_loopback_gets_a_key(parse, text, expected):
     found = {name: generated_keys.list_names([service]) for name, service in parse(text).services.items()}
     assert {name: keys for name, keys in found.items() if keys} == expected
+
+
+@pytest.mark.parametrize(
+    ("group", "pool", "expected"),
+    [("api_key_file: k", "", "k"), ("api_key_file: k", "api_key_file: own", "own"), ("no_api_key: true", "", None)],
+)
+def test_a_pool_s_metrics_take_the_keys_of_its_group(parse, group, pool, expected):
+    cluster = parse(SSH + f"groups: {{g: {{ranks: [a], {group}}}}}\nworkers: {{p: {{hosts: [b], {pool}}}}}")
+    assert cluster.services["p"].option("--api-key-file") == expected
+    assert ("--no-api-key" in cluster.services["p"].options) == (expected is None)
+
+
+def test_a_worker_s_host_without_the_key_file_passes_preflight_with_a_warning(tmp_path):
+    facts = inspection._inspect_key_file("--api-key-file", str(tmp_path / "missing"), "salt", "worker")
+    assert "only /health and /ready" in facts["warning"]
 
 
 @pytest.mark.parametrize(
@@ -90,7 +107,7 @@ def test_units_get_private_copies_that_stay_the_same(parse, tmp_path):
     (secret,) = {file.read_text().strip() for file in copies}
     units = "".join(systemd.files(cluster).values())
     assert units.count("LoadCredential=secret-file:/etc/dspark/c/generated/link-secret\n") == 3
-    assert units.count("LoadCredential=api-key-file:/etc/dspark/c/generated/api-key\n") == 1
+    assert units.count("LoadCredential=api-key-file:/etc/dspark/c/generated/api-key\n") == 2
     assert secret not in units + starting.dry_run(cluster)
 
 
@@ -109,7 +126,7 @@ def test_pods_mount_the_generated_keys_beside_the_user_s(parse):
 
 
 @simulated
-async def test_hosts_get_the_api_key_and_follow_its_file(cluster):
+async def test_hosts_get_the_api_key_and_follow_its_file(cluster, monkeypatch):
     await cluster.launch(secrets=None)
     original = generated_keys.original("test", generated_keys.API_KEY)
     key = original.read_text()
@@ -121,8 +138,21 @@ async def test_hosts_get_the_api_key_and_follow_its_file(cluster):
 
     original.write_text("next-key\n")
     await cluster.until(lambda: [file.read_text() for file in copies] == ["next-key\n"] * 2)
+
+    monkeypatch.setattr(access_file, "GRACE_S", 3600)
     original.unlink()
-    await cluster.until(lambda: [file.read_text() for file in copies] == ["", ""])
+    sent_texts = []
+    read = generated_keys.OriginalKeys.read
+
+    def note_text(self, file_name):
+        sent_texts.append(read(self, file_name))
+        return sent_texts[-1]
+
+    monkeypatch.setattr(generated_keys.OriginalKeys, "read", note_text)
+    await cluster.until(lambda: len(sent_texts) > 1)
+    assert [file.read_text() for file in copies] == ["next-key\n"] * 2
+    monkeypatch.setattr(access_file, "GRACE_S", 0)
+    await cluster.until(lambda: [file.read_text() for file in copies] == ["# no keys\n"] * 2)
 
 
 @simulated

@@ -4,12 +4,10 @@ import os
 import re
 import shutil
 import subprocess
-from importlib import metadata
 from itertools import pairwise
 
 import pytest
 
-from dspark.app.launcher import vllm_role
 from dspark.app.launcher.kubernetes import manifests, workloads
 from tests.dspark.app.launcher.conftest import EXAMPLES, read
 
@@ -84,27 +82,24 @@ def test_the_users_dollars_stay_text(user, engine):
 
 
 @pytest.mark.parametrize(
-    ("release", "given", "passed", "sleeps"),
+    ("group", "rank", "passed", "waits_s"),
     [
-        ("0.36.0+cpu", [], ["600"], ["10"]),
-        ("0.17.1", [], [], ["10", "600"]),
-        ("0.36.0", ["--shutdown-timeout", "0"], ["0"], ["10", "600"]),
-        ("0.36.0", ["--node-rank", "1"], [], ["10", "600"]),
+        ({}, "0", ["600"], 10),
+        ({"replicas": 2}, "1", ["600"], 10),
+        ({"args": ["--shutdown-timeout", "0"]}, "0", ["0"], 610),
+        ({"ranks": ["a", "b"]}, "0", ["600"], 10),
+        ({"ranks": ["a", "b"]}, "1", ["600"], 610),
     ],
 )
-def test_vllm_drains_if_it_can_and_its_pod_waits_otherwise(user, monkeypatch, release, given, passed, sleeps):
-    monkeypatch.setattr(manifests, "DRAIN_MARKER", str(user.home / "marker"))
-    workload = make_workloads(user, groups={"main": {"engine": "vllm"}}, deadlines={"stop_s": 600})["test-main"]
-    words, variables = start(workload)
-    started = []
-    with monkeypatch.context() as patch:
-        patch.setattr(os, "environ", variables)
-        patch.setattr(os, "execv", lambda program, arguments: started.extend(arguments))
-        patch.setattr(metadata, "version", lambda name: release)
-        vllm_role.main([*words[3:], *given])
-    assert [value for flag, value in pairwise(started) if flag == "--shutdown-timeout"] == passed
-    shell, option, script = workload.container["lifecycle"]["preStop"]["exec"]["command"]
-    assert subprocess.check_output([shell, option, f"sleep() {{ echo $1; }}; {script}"], text=True).split() == sleeps
+def test_vllm_drains_if_it_can_and_its_pod_waits_otherwise(user, group, rank, passed, waits_s):
+    groups = {"main": {"engine": "vllm", **group}}
+    workload = make_workloads(user, groups=groups, deadlines={"stop_s": 600}, private_network=True)["test-main"]
+    words, _ = start(workload)
+    assert [value for flag, value in pairwise(words) if flag == "--shutdown-timeout"] == passed
+    hook = workload.container["lifecycle"]["preStop"]["exec"]["command"]
+    script = hook[-1] if hook[0] == "sh" else " ".join(hook)
+    sleeps = subprocess.check_output(["sh", "-c", f"DSPARK_RANK={rank}; sleep() {{ echo $1; }}; {script}"], text=True)
+    assert sum(map(int, sleeps.split())) == waits_s
 
 
 @pytest.mark.parametrize(
