@@ -91,11 +91,12 @@ _SHARED_HINTS = {
     ),
     "--cors-origins --cors-methods --cors-headers --cors-credentials --allowed-methods --allowed-headers "
     "--allow-credentials": "--allowed-origins names the pages that may call; they may send any header, but no cookies",
-    "--embedding --embeddings --is-embedding --task --runner --convert": (
-        "leave it out, since dspark recognises an embedding model's GGUF, and serves it on /v1/embeddings; "
-        "it has no other task beside generation"
+    "--embedding --embeddings --is-embedding --rerank --reranking --task --runner --convert": (
+        "leave it out, since dspark recognises a model by its files: it serves an embedding model on /v1/embeddings, "
+        "and a reranker's checkpoint on /v1/rerank and /v1/score"
     ),
-    "--pooler-config --override-pooler-config": "leave it out, or give --pooling if the GGUF names no pooling",
+    "--hf-overrides": "change config.json in a copy of the model; a reranker such as Qwen3-Reranker needs no change",
+    "--pooler-config --override-pooler-config": "leave it out, or give --pooling if the model names no pooling",
     "--models-preset": "give --config a YAML file, which has each model's options in a section under `models`",
     "--no-models-autoload": (
         "a request always loads the model that it names; a --config file with `models` offers only those that it lists"

@@ -150,6 +150,7 @@ GROUPS = (
         with_value="--task --runner --convert",
         only_values="auto generate",
     ),
+    IgnoredOptions("a model's files say whether it is a reranker", with_value="--pooling", only_values="rank"),
 )
 _GROUP_BY_SWITCH = {flag: group for group in GROUPS for flag in group.switches.split()}
 _GROUP_BY_VALUE_FLAG = {flag: group for group in GROUPS for flag in group.with_value.split()}

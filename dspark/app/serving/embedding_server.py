@@ -135,6 +135,7 @@ def _load(model: EmbeddingModel) -> Embedder:
         weight_bytes=model.weight_bytes,
         is_normalized=model.is_normalized,
         pair_format=model.read_pair_format(),
+        score_activation=model.score_activation,
     )
 
 

@@ -11,6 +11,7 @@ from dspark.models.engines.device import EngineDevice
 from dspark.models.engines.engine import AUTO, ModelEngineOptions
 from dspark.models.files.target_source import TargetSource
 from dspark.models.text.pairs import PairFormat, TokenSequence
+from dspark.models.text.readout import SIGMOID
 
 MAX_PASS_INPUTS = 32  # the most inputs in one forward pass
 
@@ -43,6 +44,8 @@ class EmbeddingModel(ABC):
     is_normalized = True
     """Whether the model's vectors are to be scaled to length 1."""
     is_cross_encoder = False
+    score_activation = SIGMOID
+    """The activation that a cross-encoder's files name for its logit."""
     can_quantize = False
     """Whether --quantization applies."""
     gpus: Sequence[EngineDevice] = ()

@@ -36,7 +36,9 @@ def read_config(raw: Mapping[str, Any]) -> encoder_files.EncoderConfig | Decoder
     is_encoder = encoder_files.is_encoder(raw)
     config = encoder_files.read_config(raw) if is_encoder else families.from_hf(_with_lm_head(raw))
     if "AutoModel" in str(raw.get("auto_map")).replace("AutoModelFor", ""):
-        raise ModelConfigError("its config.json has an auto_map, so it needs its own Python code: take a GGUF of it")
+        has_classifier = isinstance(config, encoder_files.EncoderConfig) and config.has_classifier
+        remedy = encoder_files.advise_replacement(has_classifier=has_classifier)
+        raise ModelConfigError(f"its config.json has an auto_map, so it needs its own Python code: {remedy}")
     if isinstance(config, encoder_files.EncoderConfig):
         return config
     if raw.get("is_causal") is False or raw.get("use_bidirectional_attention"):

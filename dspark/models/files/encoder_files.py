@@ -4,15 +4,17 @@ Tensors get their GGUF names. Invariant: a tensor or a setting that would change
 left out.
 """
 
+import math
 import re
 from collections.abc import Mapping
+from copy import replace
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 from dspark.models import families
 from dspark.models.config import ModelConfigError, fields_of, integer, positive
-from dspark.models.files import safetensors_file
+from dspark.models.files import encoder_tokenizers, safetensors_file
 from dspark.models.files.gguf_container import GgufContainer
 from dspark.models.files.sentence_modules import DenseLayer
 from dspark.models.files.stored_tensor import StoredTensor
@@ -54,6 +56,7 @@ _SIZE_KEYS = {
 """The GGUF's key for each field of config.json."""
 _SUPPORTED_VALUES = {"hidden_act": "gelu", "position_embedding_type": "absolute", "is_decoder": False}
 _MAX_LAYERS = 1 << 12
+_ROBERTA_PADDING_ID = 1
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -65,7 +68,9 @@ class EncoderConfig:
     epsilon: float
     max_context: int
     padding_id: int | None = None
-    """The padding token's id, for a RoBERTa checkpoint. RoBERTa numbers its positions from `padding_id + 1`."""
+    """A RoBERTa's padding token. It has the position `padding_id`, and the other tokens count on from there."""
+    starts_after_padding: bool = False
+    """Whether a RoBERTa's table of positions lacks its rows up to `padding_id`, which a GGUF's converter cuts off."""
     has_classifier: bool = False
 
 
@@ -87,7 +92,9 @@ def read_config(raw: Mapping[str, Any]) -> EncoderConfig:
             raise ModelConfigError(
                 f"it is a classifier with {label_count} labels, and dspark serves only rerankers, which have one label"
             )
-        padding_id = None if architecture.startswith("Bert") else integer({"pad_token_id": 1, **raw}, "pad_token_id")
+        padding_id = None
+        if not architecture.startswith("Bert"):
+            padding_id = integer({"pad_token_id": _ROBERTA_PADDING_ID, **raw}, "pad_token_id")
         return _read_sizes(raw, padding_id, has_classifier=has_classifier)
 
 
@@ -110,9 +117,14 @@ def _read_sizes(raw: Mapping[str, Any], padding_id: int | None, *, has_classifie
     if head_dim % BLOCK or config.intermediate_size % BLOCK or head_dim > MAX_HEAD_DIM:
         raise ModelConfigError(
             f"its heads have {head_dim:g} dimensions and its FFN {config.intermediate_size}, where the kernels need "
-            f"multiples of {BLOCK}: take a GGUF of it, which llama.cpp computes"
+            f"multiples of {BLOCK}: {advise_replacement(has_classifier=has_classifier)}"
         )
     return config
+
+
+def advise_replacement(*, has_classifier: bool) -> str:
+    """Return the remedy for a checkpoint that dspark cannot compute. No engine serves a reranker's GGUF."""
+    return "take another reranker" if has_classifier else "take a GGUF of it, which llama.cpp computes"
 
 
 def read_checkpoint(folder: Path, config: EncoderConfig) -> dict[str, StoredTensor]:
@@ -138,10 +150,15 @@ def _to_gguf_name(name: str) -> str:
 def read_gguf(file: GgufContainer) -> tuple[EncoderConfig, dict[str, StoredTensor]]:
     """Read a GGUF's sizes, and map its tensors. Raises ModelConfigError."""
     raw = {field: file.required(f"{GGUF_ARCHITECTURE}.{key}") for field, key in _SIZE_KEYS.items()}
-    # The converter has cut RoBERTa's unused positions off.
     config = _read_sizes(raw, padding_id=None, has_classifier=False)
     tensors = {name: file.stored(name) for name in file.tensors}
     _check_tensors(config, tensors, may_lack=(".bias", "token_types.weight"))
+    # No key says that a GGUF is a RoBERTa. A multilingual BERT may have the same vocabulary, but two token types.
+    token_types = tensors.get("token_types.weight")
+    has_two_types = token_types is not None and math.prod(token_types.shape) > config.hidden_size
+    if file.optional("tokenizer.ggml.model", "") == encoder_tokenizers.UNIGRAM and not has_two_types:
+        padding_id = file.optional("tokenizer.ggml.padding_token_id", _ROBERTA_PADDING_ID)
+        config = replace(config, padding_id=padding_id, starts_after_padding=True)
     return config, tensors
 
 
@@ -180,7 +197,9 @@ def list_shapes(config: EncoderConfig, tensors: Mapping[str, StoredTensor]) -> d
         weights |= {"cls": (hidden_size, hidden_size), "cls.output": (1, hidden_size)}
     shapes = {f"{stem}.weight": shape for stem, shape in weights.items()}
     shapes |= {f"{stem}.bias": shape[:1] for stem, shape in weights.items()}
-    position_count = config.max_context + (0 if config.padding_id is None else config.padding_id + 1)
+    position_count = config.max_context
+    if config.padding_id is not None and not config.starts_after_padding:
+        position_count += config.padding_id + 1
     min_rows_by_name = {"token_embd.weight": 1, "token_types.weight": 1, "position_embd.weight": position_count}
     for name, min_rows in min_rows_by_name.items():
         stored_shape = tensors[name].shape if name in tensors else ()

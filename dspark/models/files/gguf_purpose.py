@@ -18,7 +18,8 @@ _POOLING_NAMES = {1: "mean", 2: "CLS", 3: "last"}
 """The values of `llama_pooling_type` that give one vector for a text."""
 POOLING_TYPES = {name: pooling_type for pooling_type, name in _POOLING_NAMES.items()}
 _RANK_POOLING = 4
-_RERANKER = "a reranker, which dspark serves only from safetensors: name its checkpoint instead of a GGUF"
+_RERANKER_REMEDY = "name its checkpoint if it is a BERT, a RoBERTa or a language model, and else take another reranker"
+_RERANKER = f"a reranker, which dspark serves only from safetensors: {_RERANKER_REMEDY}"
 _GEMMA_DENSE_TENSORS = ("dense_2.weight", "dense_3.weight")
 
 
@@ -63,8 +64,7 @@ def describe_other_purpose(read_value: ReadValue, requested_pooling: str | None 
     if pooling_type > 0 or is_encoder(architecture):
         return (
             f"a reranker, or an embedding model without mean, CLS or last pooling in {architecture}.pooling_type: "
-            "serve an embedding model with the --pooling that its model card names, or take a GGUF that was "
-            "converted from a checkpoint of sentence-transformers"
+            "serve an embedding model with the --pooling that its model card names, and a reranker from safetensors"
         )
     return None
 

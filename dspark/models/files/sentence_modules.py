@@ -16,21 +16,31 @@ from dspark.models.config import ModelConfigError, fields_of, positive, read_jso
 from dspark.models.files import safetensors_file
 from dspark.models.files.stored_tensor import StoredTensor, as_floats
 from dspark.models.files.weight_files import SINGLE
-from dspark.models.text.readout import SETTINGS_FILE, TRANSFORMER_FILE
+from dspark.models.text.readout import IDENTITY, SETTINGS_FILE, SIGMOID, TRANSFORMER_FILE
 from dspark.models.text.tokenizer_files import tokenizer_config
 
 MODULES = "modules.json"
+_TRANSFORMER_FILES = (
+    TRANSFORMER_FILE,
+    *(
+        f"sentence_{name}_config.json"
+        for name in ("roberta", "distilbert", "camembert", "albert", "xlm-roberta", "xlnet")
+    ),
+)
+"""The names of the Transformer module's settings, by precedence. Older models name the file after their network."""
 FILES = (
     MODULES,
-    TRANSFORMER_FILE,
+    *_TRANSFORMER_FILES,
     SETTINGS_FILE,
     "1_Pooling/config.json",
     *(f"{index}_Dense/{name}" for index in (2, 3) for name in ("config.json", SINGLE)),
+    *(f"{index}_Normalize/config.json" for index in (2, 3, 4)),
 )
 """The files that are read here, in the folders in which sentence-transformers saves them."""
 
 _POOLINGS = {"mean": "mean", "mean_tokens": "mean", "cls": "CLS", "cls_token": "CLS", "lasttoken": "last"}
 """dspark's name for each supported pooling, by its names in both forms of the pooling's configuration."""
+_POOLED_VECTOR = "sentence_embedding"
 _IS_TANH = {"torch.nn.modules.activation.Tanh": True, "torch.nn.modules.linear.Identity": False}
 _KNOWN_TRANSFORMER_KEYS = frozenset(
     ("max_seq_length", "do_lower_case", "modality_config", "transformer_task", "module_output_name", "unpad_inputs")
@@ -77,17 +87,19 @@ def has_pooling(folder: Path) -> bool:
 
 def read(folder: Path, hidden_size: int) -> SentenceModules:
     """Read a checkpoint's files. Raises ModelConfigError."""
-    transformer_config = _read_optional(folder / TRANSFORMER_FILE)
+    transformer_files = (folder / name for name in _TRANSFORMER_FILES)
+    transformer_file = next(filter(_read_optional, transformer_files), folder / TRANSFORMER_FILE)
+    transformer_config = _read_optional(transformer_file)
     max_tokens = _read_max_tokens(folder, transformer_config)
     lowercases = bool(transformer_config.get("do_lower_case"))
     modules = _list_modules(folder)
     _check_model_config(folder / SETTINGS_FILE, is_pooled=len(modules) > 1)
-    _check_transformer_config(folder / TRANSFORMER_FILE, transformer_config, is_pooled=len(modules) > 1)
+    _check_transformer_config(transformer_file, transformer_config, is_pooled=len(modules) > 1)
     class_names = [kind for kind, _ in modules]
     if class_names in ([], ["Transformer"]):
         return SentenceModules(max_tokens=max_tokens, lowercases=lowercases)
-    is_normalized = class_names[-1] == "Normalize"
-    dense_modules = modules[2 : -1 if is_normalized else None]  # between Pooling and Normalize
+    has_normalize = class_names[-1] == "Normalize"
+    dense_modules = modules[2 : -1 if has_normalize else None]  # between Pooling and Normalize
     has_known_start = class_names[:2] == ["Transformer", "Pooling"] and modules[0][1] == folder
     if not has_known_start or any(kind != "Dense" for kind, _ in dense_modules):
         raise ModelConfigError(
@@ -101,10 +113,24 @@ def read(folder: Path, hidden_size: int) -> SentenceModules:
     return SentenceModules(
         pooling=_read_pooling(modules[1][1] / "config.json"),
         dense_layers=dense_layers,
-        is_normalized=is_normalized,
+        is_normalized=has_normalize and _normalizes_pooled_vector(modules[-1][1] / "config.json"),
         max_tokens=max_tokens,
         lowercases=lowercases,
     )
+
+
+def read_score_activation(folder: Path) -> str:
+    """Return the name of the torch module that a cross-encoder's files apply to its logit, such as `Identity`."""
+    config = read_json(folder / "config.json")
+    if config.get("problem_type") == "regression":
+        return IDENTITY
+    with fields_of(str(folder / "config.json")):
+        class_path = (
+            _read_optional(folder / SETTINGS_FILE).get("activation_fn")
+            or dict(config.get("sentence_transformers") or {}).get("activation_fn")
+            or config.get("sbert_ce_default_activation_function")
+        )
+    return str(class_path or SIGMOID).rpartition(".")[2]
 
 
 def _list_modules(folder: Path) -> list[tuple[str, Path]]:
@@ -185,11 +211,21 @@ def _read_pooling(file: Path) -> str:
     return _POOLINGS[mode]
 
 
+def _normalizes_pooled_vector(file: Path) -> bool:
+    """Return whether a Normalize module changes the model's vector. It may be meant for the tokens' states instead."""
+    config = _read_optional(file)
+    input_name = config.get("module_input_name") or _POOLED_VECTOR
+    output_name = config.get("module_output_name") or input_name
+    if output_name == _POOLED_VECTOR and input_name != _POOLED_VECTOR:
+        raise ModelConfigError(f"{file} replaces the pooled vector by {input_name!r}: take another model")
+    return output_name == _POOLED_VECTOR
+
+
 def _read_dense_layer(folder: Path) -> DenseLayer:
     file = folder / "config.json"
     config = read_json(file)
     _refuse_keys(file, config, "use_residual")
-    if any(config.get(f"module_{end}_name") not in (None, "sentence_embedding") for end in ("input", "output")):
+    if any(config.get(f"module_{end}_name") not in (None, _POOLED_VECTOR) for end in ("input", "output")):
         raise ModelConfigError(f"{file} is a layer for something other than the pooled vector: take another model")
     activation = str(config.get("activation_function", "torch.nn.modules.activation.Tanh"))
     if activation not in _IS_TANH:

@@ -17,6 +17,10 @@ LOGIT_SCORE_FILE = "1_LogitScore/config.json"
 SETTINGS_FILE = "config_sentence_transformers.json"
 TRANSFORMER_FILE = "sentence_bert_config.json"
 RERANKER_FILES = (LOGIT_SCORE_FILE, SETTINGS_FILE, TRANSFORMER_FILE)
+SIGMOID = "Sigmoid"
+IDENTITY = "Identity"
+"""The activations that turn a reranker's logit into its score, by the names of torch's modules."""
+_CONTENT_FORMATS = ("auto", "flat", "structured")
 
 
 class Readout(Struct, frozen=True, kw_only=True):
@@ -28,6 +32,10 @@ class Readout(Struct, frozen=True, kw_only=True):
     """A reranker's instruction for a request that gives none."""
     template_variables: Mapping[str, Any] = {}
     """What a reranker's chat template gets besides the messages, such as `add_generation_prompt`."""
+    content_format: str = "auto"
+    """Whether that template takes a message's content as a string (`flat`) or as a list of parts (`structured`).
+
+    With `auto`, the files do not say."""
     refusal: str | None = None
     """If dspark cannot get scores from the model, a description of it for the error message."""
 
@@ -60,13 +68,18 @@ def read_readout(folder: Path, vocab_size: int) -> Readout:
         read_json(folder / name) if (folder / name).is_file() else {} for name in (SETTINGS_FILE, TRANSFORMER_FILE)
     )
     with fields_of(str(folder / TRANSFORMER_FILE)):
-        if "message" not in transformer.get("modality_config", ["message"]):
+        modalities = dict(transformer.get("modality_config", {"message": {}}))
+        if "message" not in modalities:
             return Readout(refusal="a reranker that reads its pairs without a chat template, which dspark needs")
         template_variables = dict(dict(transformer.get("processing_kwargs") or {}).get("chat_template") or {})
+        content_format = dict(modalities["message"]).get("format", "auto")
+    if content_format not in _CONTENT_FORMATS:
+        raise ModelConfigError(f"{folder / TRANSFORMER_FILE}: the format of a message must be flat, structured or auto")
     prompts = settings.get("prompts")
     instruction = prompts.get(str(settings.get("default_prompt_name"))) if isinstance(prompts, dict) else None
     return Readout(
         relevance_token_ids=(true_id, false_id),
         default_instruction=str(instruction or ""),
         template_variables=template_variables,
+        content_format=content_format,
     )

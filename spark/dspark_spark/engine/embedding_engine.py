@@ -23,6 +23,7 @@ from numpy.typing import NDArray
 
 from dspark.errors import HungError
 from dspark.models.text.pairs import PairFormat, TokenSequence
+from dspark.models.text.readout import SIGMOID
 from dspark.process.health import progress
 from dspark.process.health.watchdog import Watchdog
 from dspark_spark.engine.expected_times import ExpectedTimes, estimate_chunk_work
@@ -58,6 +59,8 @@ class Embedder(Struct, frozen=True, kw_only=True):
     """Whether the answers scale the vectors to length 1."""
     pair_format: PairFormat | None = None
     """How a cross-encoder reads a query and a document. It is None for an embedding model."""
+    score_activation: str = SIGMOID
+    """The activation that a cross-encoder's files name for its logit."""
 
 
 class _Job(Struct, eq=False):
@@ -80,6 +83,7 @@ class EmbeddingEngine:
         self.dimensions = embedder.dimensions
         self.is_normalized = embedder.is_normalized
         self.pair_format = embedder.pair_format
+        self.score_activation = embedder.score_activation
         self.failure: Exception | None = None
         """Why the engine can compute no further pass."""
         self.on_hang: Callable[[HungError], None] = lambda error: None

@@ -8,20 +8,29 @@ import pytest
 from gguf import GGMLQuantizationType
 from tokenizers import Tokenizer, pre_tokenizers, processors
 from tokenizers.models import Unigram, WordLevel, WordPiece
+from typer.testing import CliRunner
 
+from dspark.app.cli import app
 from dspark.app.doctor import model_doctor
 from dspark.app.multi_model.folder_models import FolderModels
+from dspark.app.options import aliases
 from dspark.errors import UserError
 from dspark.models.config import EmbeddingModelError, ModelConfigError
 from dspark.models.engines import register
 from dspark.models.engines.engine import ModelEngineOptions
 from dspark.models.engines.llama_cpp import library
 from dspark.models.engines.packed import embedding_models
-from dspark.models.files import encoder_tokenizers, safetensors_file
+from dspark.models.files import (
+    embedding_checkpoints,
+    encoder_files,
+    encoder_tokenizers,
+    safetensors_file,
+    sentence_modules,
+)
 from dspark.models.files.gguf_container import GgufContainer
 from dspark.models.files.gguf_source import embedded_gguf
 from dspark.models.files.sentence_modules import SentenceModules
-from dspark.models.files.stored_tensor import from_floats
+from dspark.models.files.stored_tensor import as_floats, from_floats
 from dspark.models.text.pairs import TokenSequence
 from dspark.native import step_library
 from dspark.random_models import hashed_networks
@@ -143,7 +152,9 @@ def test_a_decoders_vector_depends_on_no_neighbour_and_no_earlier_pass(family):
 def test_a_cross_encoder_gives_the_logits_of_transformers(tmp_path, family):
     reference = write_checkpoint(tmp_path, f"{family}ForSequenceClassification", num_labels=1)
     assert summarize(tmp_path).is_cross_encoder
+    put_json(tmp_path / "config_sentence_transformers.json", {"activation_fn": "torch.nn.modules.linear.Identity"})
     model = plan(tmp_path)
+    assert model.score_activation == "Identity"
     texts = [("a b", "c d e f"), ("g", ""), ("h i j", "k " * 40)]
     encode = model.read_tokenizer().encode
     logits = model.load()([model.read_pair_format().join(*(encode(one, False) for one in pair)) for pair in texts])
@@ -297,3 +308,74 @@ def test_doctor_finds_fault_only_with_an_incomplete_folder(bert, missing, findin
     except UserError as error:
         findings = [str(error)]
     assert [finding in text for text in findings] == ([True] if missing else [])
+
+
+@pytest.mark.system
+@pytest.mark.parametrize(("class_name", "type_count", "cut_rows"), [("XLMRobertaModel", 1, 2), ("BertModel", 2, 0)])
+def test_a_literal_padding_token_has_the_position_of_transformers_in_a_gguf(tmp_path, class_name, type_count, cut_rows):
+    reference = write_checkpoint(tmp_path, class_name, type_vocab_size=type_count)
+    config = encoder_files.read_config(json.loads((tmp_path / "config.json").read_text()))
+    sizes = {"context_length": config.max_context, "embedding_length": 64, "feed_forward_length": 96, "block_count": 2}
+    sizes |= {"attention.head_count": 2, "attention.layer_norm_epsilon": 1e-12, "pooling_type": MEAN}
+    with new_gguf(tmp_path / "model.gguf", "bert", sizes) as writer:
+        writer.add_tokenizer_model("t5")
+        for name, tensor in encoder_files.read_checkpoint(tmp_path, config).items():
+            values = as_floats(tensor).reshape(tensor.shape)
+            writer.add_tensor(name, values[cut_rows:] if name == "position_embd.weight" else values)
+    ids = [0, 4, WORDS.index("<pad>"), 5, 6, 2]
+    (vector,) = plan(tmp_path / "model.gguf").load()([TokenSequence(np.array(ids, np.int32))])
+    np.testing.assert_allclose(vector, reference(input_ids=ids).last_hidden_state[0].mean(0), atol=5e-3)
+
+
+@pytest.mark.parametrize("fields", [{"num_attention_heads": 4}, {"auto_map": {"AutoModel": "own.Model"}}])
+def test_only_an_embedding_models_refusal_advises_a_gguf(fields):
+    for class_name, remedy in [("BertModel", "take a GGUF"), ("BertForSequenceClassification", "another reranker$")]:
+        with pytest.raises(ModelConfigError, match=remedy):
+            embedding_checkpoints.read_config(SIZES | fields | {"architectures": [class_name], "num_labels": 1})
+
+
+@pytest.mark.parametrize("words", ["--runner pooling", "--task score", "--convert classify", "--reranking", "--rerank"])
+def test_other_servers_options_for_a_reranker_get_a_true_hint(tmp_path, words):
+    result = CliRunner().invoke(app, ["serve", str(tmp_path), *words.split()])
+    assert result.exit_code == 2
+    assert "/v1/rerank" in result.output
+    assert aliases.reason_to_ignore("--pooling", "rank")
+    assert not aliases.reason_to_ignore("--pooling", "mean")
+
+
+@pytest.mark.parametrize(
+    ("config", "settings", "activation"),
+    [
+        ({}, {}, "Sigmoid"),
+        ({"problem_type": "regression"}, {}, "Identity"),
+        ({"sbert_ce_default_activation_function": "torch.nn.modules.linear.Identity"}, {}, "Identity"),
+        ({"sentence_transformers": {"activation_fn": "torch.nn.modules.linear.Identity"}}, {}, "Identity"),
+        ({"sentence_transformers": {"activation_fn": "a.Identity"}}, {"activation_fn": "a.Tanh"}, "Tanh"),
+    ],
+)
+def test_a_cross_encoders_activation_is_read_from_any_of_its_places(tmp_path, config, settings, activation):
+    put_json(tmp_path / "config.json", config)
+    put_json(tmp_path / "config_sentence_transformers.json", settings)
+    assert sentence_modules.read_score_activation(tmp_path) == activation
+
+
+def test_the_older_names_of_the_transformers_settings_are_read(tmp_path):
+    put_json(tmp_path / "sentence_xlm-roberta_config.json", {"max_seq_length": 20, "do_lower_case": True})
+    assert sentence_modules.read(tmp_path, 64) == SentenceModules(max_tokens=20, lowercases=True)
+    put_json(tmp_path / "sentence_bert_config.json", {"max_seq_length": 30})
+    assert sentence_modules.read(tmp_path, 64) == SentenceModules(max_tokens=30)
+
+
+def test_a_normalize_module_for_other_values_leaves_the_vector_alone(tmp_path):
+    write_modules(tmp_path, "Pooling", "Normalize")
+    file = tmp_path / "2_Normalize" / "config.json"
+    for config, is_normalized in [
+        ({"module_input_name": "sentence_embedding"}, True),
+        ({"module_input_name": "token_embeddings"}, False),
+        ({"module_output_name": "other"}, False),
+    ]:
+        put_json(file, config)
+        assert sentence_modules.read(tmp_path, 64).is_normalized == is_normalized
+    put_json(file, {"module_input_name": "token_embeddings", "module_output_name": "sentence_embedding"})
+    with pytest.raises(ModelConfigError, match="replaces the pooled vector"):
+        sentence_modules.read(tmp_path, 64)

@@ -198,6 +198,8 @@ class _EncoderModel(_PackedModel[EncoderConfig]):
             modules = replace(modules, pooling="CLS", dense_layers=encoder_files.list_classifier_layers(tensors))
         super().__init__(source, options, context_limit, config, tensors, modules)
         self.is_cross_encoder = config.has_classifier
+        if config.has_classifier:
+            self.score_activation = sentence_modules.read_score_activation(kept_files.locate(source.path))
         self.weight_bytes = count_layer_bytes(config) + tensors["token_embd.weight"].data.nbytes
         self._embedding_rows = tensors["token_embd.weight"].shape[0]
 

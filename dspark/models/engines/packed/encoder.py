@@ -59,6 +59,11 @@ class PackedEncoder:
         with read_once(embedding.data):
             self._token_embeddings = replace(embedding, storage=embedding.data.copy())
         self._position_embeddings = _read_floats(tensors, "position_embd.weight")
+        # A RoBERTa's table is made to begin with the padding token's row.
+        if config.starts_after_padding:  # that row is all zeros, since training never updates it
+            self._position_embeddings = np.pad(self._position_embeddings, ((1, 0), (0, 0)))
+        elif config.padding_id is not None:
+            self._position_embeddings = self._position_embeddings[config.padding_id :]
         self._token_types = np.zeros((1, config.hidden_size), np.float32)
         if "token_types.weight" in tensors:
             self._token_types = _read_floats(tensors, "token_types.weight").reshape(-1, config.hidden_size)
@@ -107,7 +112,7 @@ class PackedEncoder:
             states += self._position_embeddings[: len(sequence)]
         else:  # RoBERTa counts positions from its padding id on, and skips padding tokens
             is_counted = sequence.ids != padding_id
-            states += self._position_embeddings[padding_id + np.where(is_counted, np.cumsum(is_counted), 0)]
+            states += self._position_embeddings[np.where(is_counted, np.cumsum(is_counted), 0)]
 
 
 def _read_floats(tensors: Mapping[str, StoredTensor], name: str) -> Floats:
