@@ -11,6 +11,7 @@ decides between these two kinds, since the worker computes the same with either.
 from collections.abc import Iterator
 
 from dspark.drafters.blocks import gguf_config
+from dspark.drafters.blocks.drafter_config import read_tap_streams
 from dspark.drafters.blocks.dspark_checkpoint import CheckpointSpec
 from dspark.drafters.blocks.stored_drafter import StoredDrafter, is_gemma
 from dspark.drafters.kind import DrafterSpec
@@ -33,12 +34,18 @@ _TAP_DESCRIPTIONS = {
 
 
 def guess_tap_streams(spec: DrafterSpec, target: TargetOutline) -> TapStreams:
-    """Return the kind of taps that a drafter was probably trained on. No field of its files says so.
+    """Return the kind of taps that a drafter was probably trained on. Few drafters' files say so.
 
     The published DFlash drafter of Flash-Next learnt from the mean. Qwen4's drafters learnt from the mix, as does
     every drafter of `dspark train`, which is never a DFlash drafter.
     """
-    return "mean" if _is_dflash(spec) and _is_flash_next(target) else "mixed"
+    return _stated_tap_streams(spec) or ("mean" if _is_dflash(spec) and _is_flash_next(target) else "mixed")
+
+
+def _stated_tap_streams(spec: DrafterSpec) -> TapStreams | None:
+    if isinstance(spec, GraphSpec):
+        return read_tap_streams(spec.graph.file.container.under(gguf_config.PREFIX))
+    return spec.network.tap_streams if isinstance(spec, CheckpointSpec) else None
 
 
 def choose_tap_streams(
@@ -54,6 +61,12 @@ def choose_tap_streams(
         raise ModelConfigError(f'tap_streams: {reason}: leave "{requested}" out', option="--speculative-config")
     if not offered_kinds:
         return None
+    if not requested and (stated_kind := _stated_tap_streams(spec)) and stated_kind not in offered_kinds:
+        raise ModelConfigError(
+            f"the drafter was trained on {_TAP_DESCRIPTIONS[stated_kind]}, which the engine {engine.name} does not "
+            f'give: use --engine packed or torch, or accept fewer drafts with "tap_streams": "{offered_kinds[0]}" in '
+            "--speculative-config"
+        )
     preferred_kind = requested or guess_tap_streams(spec, target)
     return preferred_kind if preferred_kind in offered_kinds else offered_kinds[0]
 

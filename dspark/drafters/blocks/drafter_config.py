@@ -6,14 +6,14 @@ Both read hidden states of the target (*taps*), and draft a *block* of tokens in
 each trainer's format to the fields of the published `Qwen3DSparkModel` checkpoints, which are the *native layout*.
 
 A misread field does not crash a drafter, but can halve its acceptance rate. So anything ambiguous is
-refused with the field's name. Trainers copy the target's whole config and override some fields, so a field that
-`known_fields` does not list only gets a warning.
+refused with the field's name, and so is every field that `known_fields` does not list.
 
 These are refused too:
 
 - other `architectures`, `quantization_config`, biases or a `mask_embedding.pt`
 - `logit_scale`, or soft-capping in a Qwen3 DSpark drafter
-- interleaved RoPE, attention sinks or `attention_value_scale`
+- interleaved RoPE, latent attention, attention sinks or `attention_value_scale`
+- `fc_norm`, and a convolution or a selector outside DFlash 2
 - `log_snr_conditioning`, gated queries, or a `dflash_query_causal` that another field contradicts
 - Gemma's experts or per-layer embeddings
 - a config from which `sample_from_anchor` cannot be inferred
@@ -25,9 +25,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from dspark.drafters import ignored
+from dspark.drafters import unknown
 from dspark.drafters.blocks.drafter_layouts import ARCHITECTURE, DFLASH, DFLASH2, GEMMA4, native_fields
-from dspark.drafters.blocks.known_fields import ignored_fields
+from dspark.drafters.blocks.known_fields import find_unknown
 from dspark.drafters.draft_window import MIN_DRAFT_WINDOW
 from dspark.models import rotary
 from dspark.models.config import (
@@ -42,11 +42,16 @@ from dspark.models.config import (
     positive,
     read_json,
 )
-from dspark.models.description import EMBEDDING_TAP
+from dspark.models.description import EMBEDDING_TAP, TapStreams
 from dspark.models.files.weight_files import MASK_EMBEDDING
 
 MARKOV_HEADS = ("vanilla", "gated", "rnn")
 MAX_BLOCK = 32
+_TAP_STREAMS_BY_FIELD: dict[str, dict[str, TapStreams]] = {
+    "aux_hidden_state": {"hc_mix": "mixed"},  # of Speculators
+    "feature_tap_mode": {"attn_mix": "mixed", "hc_mean": "mean"},  # of DFlash
+    "target_feature_tap": {"attn_input": "mixed", "layer_input": "mean"},  # of a GGUF
+}
 
 
 class ConvolutionConfig(NamedTuple):
@@ -115,6 +120,10 @@ class DrafterConfig:
     gemma: bool = False
     """Whether layers are Gemma 4's, with post-norms, normed values, unscaled scores, GELU and an output scale."""
     values_from_keys: bool = False
+    norm_offset: float = 0.0
+    """What is added to the stored weight of every norm. `StoredDrafter` adds it, so that no engine needs to."""
+    tap_streams: TapStreams | None = None
+    """What a tap of a target with several residual streams is, if the config says so."""
     reach: int | None = None
     """The trained context length, which is the default draft context window. Only `dspark train` states one."""
 
@@ -311,6 +320,9 @@ _SUPPORTED_VALUES = {
     "use_aux_hidden_state": True,
     "log_snr_conditioning": False,
     "enable_qwen35_gated_q_proj": False,
+    "mla_use_output_gate": False,
+    "fc_norm": False,
+    "selector_softcap_mode": "before_correction",
 }
 """The only supported value of each field that would change the arithmetic."""
 _SUPPORTED_IN_GEMMA = {
@@ -319,6 +331,8 @@ _SUPPORTED_IN_GEMMA = {
     "hidden_size_per_layer_input": 0,
     "use_double_wide_mlp": False,
 }
+_SUPPORTED_OUTSIDE_GEMMA = {"hidden_activation": "silu", "attention_k_eq_v": False}
+_DFLASH2_SIZES = ("conv_kernel_size", "conv_group_size", "selector_rank", "selector_top_k")
 _SCALE_FIELDS = ("input_embedding_scale", "output_multiplier", "final_logit_softcapping")
 
 
@@ -329,21 +343,54 @@ def from_json(raw: Mapping[str, Any]) -> DrafterConfig:
             check_sizes(num_hidden_layers=layers)  # before a converter allocates lists of this length
         fields = native_fields(raw)
         architecture = (fields.get("architectures") or [""])[0]
-        supported_scales = _SCALE_FIELDS if architecture in (DFLASH, DFLASH2, GEMMA4) else ()
-        supported_values = _SUPPORTED_VALUES | _SUPPORTED_IN_GEMMA if architecture == GEMMA4 else _SUPPORTED_VALUES
-        for name, value in supported_values.items():
-            if name not in supported_scales and fields.get(name) not in (None, value):
-                remedy = "use one without it" if value is None else f"only {value!r} is"
-                raise ModelConfigError(f"{name} {fields[name]!r} is not supported in a drafter: {remedy}")
+        _check_supported(fields, architecture)
         config = _with_additions(_read_sizes(fields), fields, architecture)
-        return _with_rope(_with_attention(config, fields), fields)
+        config = _with_rope(_with_attention(config, fields), fields)
+        unknown.refuse_fields(find_unknown(raw, {*_SUPPORTED_VALUES, *_SUPPORTED_IN_GEMMA}))
+        return config
 
 
-def _read_sizes(raw: Mapping[str, Any]) -> DrafterConfig:
-    from_anchor = raw.get("sample_from_anchor", True)
+def _check_supported(fields: Mapping[str, Any], architecture: str) -> None:
+    """Refuse a value of a known field that dspark does not compute in this architecture."""
+    supported_values = _SUPPORTED_VALUES | (_SUPPORTED_IN_GEMMA if architecture == GEMMA4 else _SUPPORTED_OUTSIDE_GEMMA)
+    if architecture != DFLASH2:
+        supported_values |= {"conv_kernel_size": 0, "selector_rank": 0}
+    if fields.get("attention_mode") != "mha":  # which is GQA with a key for each head
+        supported_values["attention_mode"] = "gqa"
+    supported_scales = _SCALE_FIELDS if architecture in (DFLASH, DFLASH2, GEMMA4) else ()
+    for name, value in supported_values.items():
+        if name not in supported_scales and fields.get(name) not in (None, value):
+            remedy = "use one without it" if value is None else f"only {value!r} is"
+            raise ModelConfigError(f"{name} {fields[name]!r} is not supported in a drafter: {remedy}")
+
+
+def read_tap_streams(fields: Mapping[str, Any]) -> TapStreams | None:
+    """Return the kind of taps that a config or a GGUF's metadata states, or None. Raises ModelConfigError."""
+    for name, kinds in _TAP_STREAMS_BY_FIELD.items():
+        if name in fields:
+            if (value := str(fields[name])) not in kinds:
+                raise ModelConfigError(f"{name} {value!r} is not supported in a drafter: use {' or '.join(kinds)}")
+            return kinds[value]
+    return None
+
+
+def _read_first_row(raw: Mapping[str, Any]) -> int:
+    """Return the position in a block that makes the first draft. SpecForge repeats it in two other fields."""
+    from_anchor = raw.get("sample_from_anchor", raw.get("shift_label", True))
     if not isinstance(from_anchor, bool):
         raise ModelConfigError(f"sample_from_anchor must be true or false, it is {from_anchor!r}")
     first_row = 0 if from_anchor else 1
+    for name, implied_value in (("shift_label", from_anchor), ("gamma", integer(raw, "block_size") - first_row)):
+        if raw.get(name, implied_value) != implied_value:
+            raise ModelConfigError(
+                f"{name} is {raw[name]!r}, and block_size with sample_from_anchor implies {implied_value}: "
+                "correct the wrong one"
+            )
+    return first_row
+
+
+def _read_sizes(raw: Mapping[str, Any]) -> DrafterConfig:
+    first_row = _read_first_row(raw)
     has_target_width = raw.get("target_hidden_size") in (None, raw["hidden_size"])
     return DrafterConfig(
         hidden_size=integer(raw, "hidden_size"),
@@ -367,6 +414,8 @@ def _read_sizes(raw: Mapping[str, Any]) -> DrafterConfig:
         target_hidden_size=None if has_target_width else integer(raw, "target_hidden_size"),
         markov_head=raw.get("markov_head_type", "vanilla"),
         first_row=first_row,
+        norm_offset=1.0 if raw.get("use_gemma_norm") else 0.0,
+        tap_streams=read_tap_streams(raw),
         reach=None if raw.get("reach") is None else integer(raw, "reach"),
     )
 
@@ -384,8 +433,7 @@ def _with_additions(config: DrafterConfig, raw: Mapping[str, Any], architecture:
         return replace(config, gemma=True, values_from_keys=bool(raw.get("attention_k_eq_v")))
     if architecture != DFLASH2:
         return config
-    sizes = {name: integer(raw, name) for name in ("conv_kernel_size", "conv_group_size", "selector_rank")}
-    sizes["selector_top_k"] = integer(raw, "selector_top_k")
+    sizes = {name: integer(raw, name) for name in _DFLASH2_SIZES}
     for name, size in sizes.items():
         if size < 1:
             raise ModelConfigError(f"{name} {size} must be positive")
@@ -397,6 +445,7 @@ def _with_attention(config: DrafterConfig, raw: Mapping[str, Any]) -> DrafterCon
     """Add the sliding windows and the causal layers.
 
     Without `is_causal`, layers with a window are causal and the others are not, as in vLLM and Speculators.
+    `sliding_window_non_causal` makes those with a window bidirectional too.
     """
     layer_types = raw.get("layer_types") or []
     sliding_layers = tuple(layer for layer, layer_type in enumerate(layer_types) if layer_type == "sliding_attention")
@@ -408,7 +457,7 @@ def _with_attention(config: DrafterConfig, raw: Mapping[str, Any]) -> DrafterCon
         windows = tuple(window if layer in sliding_layers else 0 for layer in range(config.layers))
         config = replace(config, windows=windows, window_slides=bool(raw.get("window_slides")))
     if raw.get("is_causal") is None:
-        return replace(config, causal=sliding_layers)
+        return replace(config, causal=() if raw.get("sliding_window_non_causal") else sliding_layers)
     return replace(config, causal=tuple(range(config.layers)) if raw["is_causal"] else ())
 
 
@@ -416,15 +465,18 @@ def _with_rope(config: DrafterConfig, raw: Mapping[str, Any]) -> DrafterConfig:
     """Add RoPE scaling, which is read as for a target.
 
     `partial_rotary_factor` is ignored. It is left over from the target's config, and trainers rotate whole heads.
+    SpecForge writes YaRN's `attention_factor` under SGLang's name, `attn_factor`.
     """
     proportional = config.gemma and raw["rope_parameters"].get("rope_type") == "proportional"
     whole_heads = {**(raw.get("rope_scaling") or {}), "partial_rotary_factor": 1.0}
+    if amplitude := {**raw.get("rope_parameters", {}), **whole_heads}.get("attn_factor"):
+        whole_heads["attention_factor"] = amplitude
     rope_config = rotary.configured(config.decoder, {**raw, "rope_scaling": None if proportional else whole_heads})
     return replace(config, rope_scaling=rope_config.rope_scaling, max_context=rope_config.max_context)
 
 
 def read(directory: Path) -> DrafterConfig:
-    """Read the config.json in a drafter's directory, and warn of unknown fields. Raises ModelConfigError."""
+    """Read the config.json in a drafter's directory. Raises ModelConfigError."""
     file = directory / "config.json"
     if not file.is_file():
         raise ModelConfigError(f"{directory} has no config.json: give a drafter directory written by `dspark train`")
@@ -433,11 +485,4 @@ def read(directory: Path) -> DrafterConfig:
             f"{directory} has a {MASK_EMBEDDING}, a pickle, which is never loaded: use another drafter"
         )
     with add_path_to_errors(file):
-        raw = read_json(file)
-        config = from_json(raw)
-    checked_fields = {*_SUPPORTED_VALUES, *_SUPPORTED_IN_GEMMA}
-    # Gemma's other fields show in the tensors, which are checked for every architecture.
-    if not config.gemma and native_fields(raw).get("hidden_activation") != _SUPPORTED_VALUES["hidden_act"]:
-        checked_fields.remove("hidden_activation")
-    ignored.warn_of_fields(file, ignored_fields(raw, checked_fields))
-    return config
+        return from_json(read_json(file))

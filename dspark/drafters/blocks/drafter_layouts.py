@@ -6,6 +6,7 @@ Speculators, SpecForge, DeepSpec, TorchSpec and Z Lab's code train them.
 
 To add a *layout* (format), write a converter and list it in `LAYOUTS` or `_ARCHITECTURES`. Tensor names never differ.
 A misread field causes no error, only a low acceptance rate, so each converter states its exact rules.
+A field that is null counts as missing, and a missing field gets the value that its trainer would use.
 
 In the native layout, a `sliding_attention` layer sees `sliding_window` positions before the anchor, and is causal
 unless `is_causal` says otherwise. In every layout, the last layer's tap is not normed. That is how vLLM gives it,
@@ -24,7 +25,15 @@ GEMMA4 = "Gemma4DSparkModel"
 _ANY_DSPARK = "DSparkDraftModel"
 _SPECFORGE_ARCHITECTURES = (ARCHITECTURE, _ANY_DSPARK, DFLASH)
 _NO_HEADS = {"markov_rank": 0, "enable_confidence_head": False, "sample_from_anchor": False}
-_DEFAULTS = {"num_target_layers": 0, "max_position_embeddings": 131072}
+_DEFAULTS = {"num_target_layers": 0, "max_position_embeddings": 131072, "rms_norm_eps": 1e-6, "rope_theta": 10_000.0}
+"""The defaults of all trainers. `num_target_layers` 0 means that the config does not say."""
+_HEAD_DEFAULTS = {"markov_rank": 256}
+_DFLASH2_DEFAULTS = {"conv_kernel_size": 2, "conv_group_size": 16, "selector_rank": 256, "selector_top_k": 16}
+"""These two hold the defaults on which Speculators and TorchSpec agree. The other trainers have none."""
+_TORCHSPEC_MODEL_TYPES = ("dflash", "qwen3_dflash2", "qwen3_dspark")
+_SECTIONS = ("dflash_config", "transformer_layer_config")
+_SWITCHED_OFF_BY_NULL = "final_logit_softcapping"
+"""The one field whose null has a meaning: in `dflash_config`, it overrides the cap that was copied from the target."""
 
 Fields = Mapping[str, Any]
 
@@ -34,13 +43,15 @@ def native_fields(raw: Fields) -> Fields:
 
     Raises ModelConfigError for an unknown layout, and KeyError for a missing field.
     """
-    raw = _with_query_causality(raw)
-    if raw.get("target_num_hidden_layers") is not None:  # in TorchSpec, `num_target_layers` counts the taps
-        raw = {**raw, "num_target_layers": raw["target_num_hidden_layers"]}
-    for layout_key, convert in LAYOUTS.items():
-        if layout_key in raw:
-            return convert(raw)
-    return _ARCHITECTURES[_check_architecture(raw, tuple(_ARCHITECTURES))](raw)
+    _refuse_eagle3(raw)
+    raw = _with_query_causality(_without_nulls(raw))
+    if _is_torchspec(raw):
+        raw = _with_torchspec_conventions(raw)
+    if "specforge_artifact" in raw:
+        raw = _with_specforge_conventions(raw)
+    convert = next((convert for layout_key, convert in LAYOUTS.items() if layout_key in raw), None)
+    convert = convert or _ARCHITECTURES[_check_architecture(raw, tuple(_ARCHITECTURES))]
+    return _with_defaults(convert(raw))
 
 
 def is_drafter(raw: Fields) -> bool:
@@ -51,11 +62,85 @@ def is_drafter(raw: Fields) -> bool:
 
 def is_dflash(raw: Fields) -> bool:
     """Return whether the drafter has no Markov head. DeepSpec writes such drafters as DSpark drafters of rank 0."""
+    raw = _without_nulls(raw)
     nested = raw.get("dflash_config")
     fields = {**raw, **nested} if isinstance(nested, dict) else raw
     if "speculators_model_type" in raw:
         return raw["speculators_model_type"] in ("dflash", "dflash2")
     return fields.get("markov_rank") == 0 or (_architecture(raw) in (DFLASH, DFLASH2) and "markov_rank" not in fields)
+
+
+def _refuse_eagle3(raw: Fields) -> None:
+    """Refuse EAGLE-3, which every trainer names in the architecture, except that Speculators has a type for it."""
+    if "eagle3" in f"{_architecture(raw)} {raw.get('speculators_model_type')}".lower():
+        raise ModelConfigError(
+            "the drafter is an EAGLE-3 checkpoint, and EAGLE-3 runs only from a GGUF, on llama.cpp: name a GGUF of it, "
+            "which llama.cpp's convert_hf_to_gguf.py can write"
+        )
+
+
+def _without_nulls(raw: Fields) -> Fields:
+    return {
+        name: _without_nulls(value) if name in _SECTIONS and isinstance(value, dict) else value
+        for name, value in raw.items()
+        if value is not None or name == _SWITCHED_OFF_BY_NULL
+    }
+
+
+def _with_defaults(fields: Fields) -> Fields:
+    """Fill in what a converted config lacks. A wrong guess at a size shows in the tensors' shapes."""
+    heads = integer(fields, "num_attention_heads")
+    defaults: dict[str, Any] = {
+        "num_key_value_heads": heads,
+        "head_dim": integer(fields, "hidden_size") // max(heads, 1),
+    }
+    if fields.get("use_sliding_window") and "sliding_window" in fields:
+        # As in transformers' Qwen3, the layers from `max_window_layers` on have the window.
+        first_sliding_layer = fields.get("max_window_layers", 28)
+        defaults["layer_types"] = [
+            "sliding_attention" if layer >= first_sliding_layer else "full_attention"
+            for layer in range(integer(fields, "num_hidden_layers"))
+        ]
+    return {**_DEFAULTS, **defaults, **fields}
+
+
+def _is_torchspec(raw: Fields) -> bool:
+    has_own_field = "_torchspec_version" in raw or "target_num_hidden_layers" in raw
+    return has_own_field or raw.get("model_type") in _TORCHSPEC_MODEL_TYPES
+
+
+def _with_torchspec_conventions(raw: Fields) -> Fields:
+    """Add TorchSpec's defaults. It exports the config that it was given, so any field may be missing.
+
+    Its windows slide with each position, and it does not scale a borrowed embedding. Except in DFlash 2,
+    `num_target_layers` counts the taps.
+    """
+    defaults: dict[str, Any] = {"window_slides": True, "input_embedding_scale": 1.0, "mask_token_id": 151669}
+    if _architecture(raw) == DFLASH2:
+        defaults |= _DFLASH2_DEFAULTS
+        target_layers = raw.get("target_num_hidden_layers", raw.get("num_target_layers", 0))
+    else:
+        target_layers = raw.get("target_num_hidden_layers", 0)
+        defaults["target_layer_ids"] = _default_tap_layers(target_layers or 36, raw.get("num_target_layers", 5))
+    if _architecture(raw) not in (DFLASH, DFLASH2):
+        # The block size is a setting of the run, which the export leaves out. All of TorchSpec's recipes have this one.
+        defaults |= {**_HEAD_DEFAULTS, "block_size": 7}
+    nested = raw.get("dflash_config", {})
+    defaults = {name: value for name, value in defaults.items() if name not in nested}
+    return {**defaults, **raw, "num_target_layers": target_layers}
+
+
+def _with_specforge_conventions(raw: Fields) -> Fields:
+    """Read what SpecForge has exported for SGLang.
+
+    Its windows slide with each position, and it does not scale a borrowed embedding. It copies nothing from the
+    target's config, so a `partial_rotary_factor` is the drafter's own.
+    """
+    if raw.get("partial_rotary_factor", 1) != 1:
+        raise ModelConfigError(
+            f"partial_rotary_factor {raw['partial_rotary_factor']!r} is not supported in a drafter: only 1 is"
+        )
+    return {"window_slides": True, "input_embedding_scale": 1.0, **raw}
 
 
 def _with_query_causality(raw: Fields) -> Fields:
@@ -82,14 +167,14 @@ def _convert_speculators(raw: Fields) -> Fields:
         raise ModelConfigError(f"speculators_model_type {model_type!r} is not supported: use dspark, dflash or dflash2")
     if model_type != "dspark":
         raw = {**_NO_HEADS, **raw, "architectures": [DFLASH2 if model_type == "dflash2" else DFLASH]}
-    fields = {**_DEFAULTS, **raw["transformer_layer_config"], **raw}
-    fields["head_dim"] = fields.get("head_dim") or fields["hidden_size"] // fields["num_attention_heads"]
+    defaults = {**_HEAD_DEFAULTS, "block_size": 8}
+    if model_type == "dflash2":
+        defaults |= {**_DFLASH2_DEFAULTS, "sliding_window_non_causal": True}
+    fields = {**defaults, **raw["transformer_layer_config"], **raw}
     # Speculators' layer i is the hidden state after i layers, which is the output of layer i - 1.
     fields["target_layer_ids"] = [layer - 1 for layer in raw["aux_hidden_state_layer_ids"]]
-    if raw.get("sample_from_anchor") is None:
-        fields["sample_from_anchor"] = _drafts_from_anchor(raw)
-    if raw.get("sliding_window_non_causal"):
-        fields.setdefault("is_causal", False)
+    if "sample_from_anchor" not in raw:
+        fields["sample_from_anchor"] = _drafts_from_anchor(fields)
     return fields
 
 
@@ -120,8 +205,8 @@ def _convert_specforge(raw: Fields) -> Fields:
     for name, value in dflash_config.items():
         if raw.get(name) not in (None, value):
             raise ModelConfigError(f"{name} is {raw[name]!r}, and {value!r} in dflash_config: remove the wrong one")
-    fields = {**_DEFAULTS, "is_causal": dflash_config.get("causal"), **raw, **dflash_config}
-    if _architecture(raw) == DFLASH and not {"projector_type", "sample_from_anchor"} & fields.keys():
+    fields = {"is_causal": dflash_config.get("causal"), **raw, **dflash_config}
+    if _architecture(raw) == DFLASH and not {"projector_type", "sample_from_anchor", "shift_label"} & fields.keys():
         raise ModelConfigError("sample_from_anchor is missing, and DFlash and DSpark differ: add it to config.json")
     return _with_nested_windows(fields, dflash_config)
 
@@ -140,7 +225,7 @@ def _convert_dflash(raw: Fields) -> Fields:
     obeyed. Without `input_embedding_scale`, an embedding taken from a Gemma target is scaled by sqrt(hidden_size).
     """
     dflash_config = raw.get("dflash_config") or {}
-    fields = {**_DEFAULTS, **_NO_HEADS, "block_size": 16, **raw, **dflash_config, "window_slides": True}
+    fields = {**_NO_HEADS, "block_size": 16, **raw, **dflash_config, "window_slides": True}
     projectors = (None, "dflash2") if _architecture(raw) == DFLASH2 else (None,)
     for name, supported in (("markov_rank", (0,)), ("projector_type", projectors)):
         if fields.get(name) not in supported:
@@ -148,8 +233,8 @@ def _convert_dflash(raw: Fields) -> Fields:
     if fields.get("is_causal") is None:
         fields["is_causal"] = dflash_config.get("causal")
     fields["scales_like_target"] = fields.get("input_embedding_scale") is None
-    if fields.get("target_layer_ids") is None:
-        target_layers = integer(raw, "num_target_layers")
+    if "target_layer_ids" not in fields:
+        target_layers = integer(fields, "num_target_layers")
         fields["target_layer_ids"] = _default_tap_layers(target_layers, integer(raw, "num_hidden_layers"))
     return _with_nested_windows(fields, dflash_config)
 

@@ -22,6 +22,7 @@ from typing import Any
 import numpy as np
 
 from dspark.drafters.blocks.drafter_config import ConvolutionConfig, DrafterConfig, SelectorConfig
+from dspark.drafters.unknown import unknown_fields
 from dspark.models import rotary
 from dspark.models.config import ModelConfigError, fields_of, integer, positive
 from dspark.models.files import hadamard
@@ -35,11 +36,19 @@ DRAFT_IDS = "d2t"
 """The tensor ("draft to target") with the target's id of each draft id. In safetensors, it holds offsets instead."""
 _DEFAULT_BLOCK_ROWS = 16
 _DEFAULT_ROPE_THETA = 10_000.0
-_UNSUPPORTED_KEYS = (
-    "hyper_connection.count",  # DeepSeek-V4's layers
-    "attention.kv_lora_rank",  # Mistral Large 4's layers
-    "attention.rope_pattern",
+_KNOWN_KEYS = frozenset(
+    """
+    attention.causal attention.head_count attention.head_count_kv attention.key_length attention.layer_norm_epsilon
+    attention.layer_norm_rms_epsilon attention.scale attention.sliding_window attention.sliding_window_pattern
+    attention.value_length attention.value_scale block_count block_size context_length conv_group_size conv_kernel_size
+    embedding_length embedding_scale feed_forward_length final_logit_softcapping has_confidence_head hidden_activation
+    logit_scale rope.dimension_count rope.dimension_sections rope.freq_base rope.freq_base_swa rope.scale_linear
+    sample_from_anchor selector_rank selector_top_k target_feature_tap target_hidden_size target_layers vocab_size
+    """.split()  # noqa: SIM905
 )
+"""The keys that are obeyed or checked here, that repeat what the tensors show, or that llama.cpp does not read."""
+_KNOWN_PREFIXES = ("rope.scaling.", "expert_")
+"""A converter copies the sizes of the target's experts. The drafter's own experts would show in its tensors."""
 
 Metadata = Mapping[str, Any]
 
@@ -129,8 +138,8 @@ def _check_supported(config: DrafterConfig, container: GgufContainer, metadata: 
     """Raise ModelConfigError for metadata that would change the computation in a way that `config` cannot express."""
     if hadamard.is_rotated(container):
         raise ModelConfigError("a Hadamard rotation of the drafter's own matrices is not supported")
-    for key in _UNSUPPORTED_KEYS:
-        if metadata.get(key):
+    for key in unknown_fields(metadata, _KNOWN_KEYS, _KNOWN_PREFIXES):
+        if metadata[key]:  # 0 switches a feature off
             raise ModelConfigError(f"{PREFIX}{key} is not supported")
     activations = ("gelu", "gelu_pytorch_tanh") if config.gemma else ("silu",)
     if (activation := metadata.get("hidden_activation", "silu")) not in activations:

@@ -25,7 +25,7 @@ _HASH_RULE = re.compile("[0-9a-f]{64}"), "64 hex digits"
 
 _SHIPPED_DIRECTORY = Path(__file__).parents[2] / "checkpoints" / "smollm2-360m-instruct"
 _DIGEST_SHIPPED_WITHOUT_FIELD = "da344beba312f72aaff268c88f156c6fc9a1f27ff8895c74a8302a3ab0679279"
-"""The digest of release 0.3.0's shipped drafter, whose config.json lacks `FIELD`. It takes its successor's name."""
+"""The digest of release 0.3.0's shipped drafter. That release kept the name in its code, so a copy lacks `FIELD`."""
 
 
 class HandshakeName(NamedTuple):

@@ -102,7 +102,7 @@ def check_drafter(config: DrafterConfig, weights: Mapping[str, Shaped], *, embed
 
 
 def unused_tensors(config: DrafterConfig, names: Iterable[str]) -> list[str]:
-    """Return the unknown tensors that `check_drafter` tolerates. The network ignores them, though they may matter."""
+    """Return the unknown tensors outside the network's parts, where `check_drafter` does not look for any."""
     used_names = {EMBED, *drafter_shapes(config), *_confidence_shapes(config)}
     unused_names = (name for name in names if name not in used_names and "rotary_emb" not in name)
     return [name for name in unused_names if not name.startswith(_STRICT_PREFIXES + _TRAINING_PREFIXES)]

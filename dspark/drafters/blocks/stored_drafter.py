@@ -8,13 +8,13 @@ the target. A `TargetOutline` gives those tensors without loading the rest of th
 from copy import replace
 from pathlib import Path
 
-from dspark.drafters import ignored
+from dspark.drafters import unknown
 from dspark.drafters.blocks import drafter_config
 from dspark.drafters.blocks.drafter_config import DrafterConfig
 from dspark.drafters.blocks.shapes import draft_ids, unused_tensors
 from dspark.models.config import ModelConfigError, TargetSizes, add_path_to_errors
 from dspark.models.files import safetensors_file
-from dspark.models.files.stored_tensor import StoredTensor
+from dspark.models.files.stored_tensor import StoredTensor, as_floats, from_floats
 from dspark.models.files.weight_files import listed_weights
 from dspark.models.shapes import EMBED, HEAD
 from dspark.targets.outline import TargetOutline, is_tied
@@ -41,13 +41,17 @@ class StoredDrafter:
             self.draft_ids = draft_ids(self.config, next((offsets for offsets in maps if offsets is not None), None))
 
     def tensors(self) -> dict[str, StoredTensor]:
-        """Return the tensors that the checkpoint itself contains, and warn of those that the network does not use."""
+        """Return the checkpoint's own tensors, with `norm_offset` added. Raises ModelConfigError for an unknown one."""
         tensors = {
             name.replace("_codebook.weight", "_codebook"): tensor  # Both spellings occur in checkpoints.
             for file in self.files
             for name, tensor in safetensors_file.stored(file, frozenset(safetensors_file.names(file)) - _TOKEN_MAPS)
         }
-        ignored.warn_of_tensors(self.directory, unused_tensors(self.config, tensors))
+        with add_path_to_errors(self.directory):
+            unknown.refuse_tensors(unused_tensors(self.config, tensors))
+        if offset := self.config.norm_offset:
+            norms = {name: tensor for name, tensor in tensors.items() if name.endswith("norm.weight")}
+            tensors |= {name: from_floats(as_floats(norm).reshape(norm.shape) + offset) for name, norm in norms.items()}
         return tensors
 
     def config_for_target(self, source: TargetOutline) -> DrafterConfig:

@@ -11,7 +11,7 @@ small test models.
 from collections.abc import Mapping
 from pathlib import Path
 
-from dspark.drafters import ignored
+from dspark.drafters import unknown
 from dspark.drafters.blocks.stored_drafter import name_in_target, target_embedding, target_head
 from dspark.drafters.deepseek_v4 import config, tensors
 from dspark.drafters.deepseek_v4.tensors import EMBEDDING, HEAD, ExpectedV4Tensor
@@ -44,7 +44,7 @@ class V4Checkpoint:
         with add_path_to_errors(file):
             raw_config = read_json(file)
             self.config = config.from_json(raw_config, tensors.stage_count(tensor_files))
-        ignored.warn_of_fields(file, config.ignored_fields(raw_config))
+            unknown.refuse_fields(config.find_unknown(raw_config))
         self._remedy = _REMEDY
         quantization = raw_config.get("quantization_config")
         if isinstance(quantization, dict) and quantization.get("quant_method") not in (None, "fp8"):

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 
 from msgspec import Struct
 
-from dspark.drafters.ignored import BOOKKEEPING_FIELDS, unknown_fields
+from dspark.drafters.unknown import BOOKKEEPING_FIELDS, unknown_fields
 from dspark.models.config import DecoderConfig, ModelConfigError, TargetSizes, check_sizes, fields_of, integer, positive
 from dspark.models.files.weight_files import V4_DRAFTER_MARK
 
@@ -244,7 +244,7 @@ def from_json(raw: Mapping[str, Any], stages: int) -> V4Config:
         return V4Config(design, stages, taps, integer(raw, "dspark_noise_token_id"), rounds_keys, **sizes)
 
 
-def ignored_fields(raw: Mapping[str, Any]) -> list[str]:
+def find_unknown(raw: Mapping[str, Any]) -> list[str]:
     """Return the fields that `from_json` neither reads nor knows to be irrelevant to the drafter."""
     obeyed_fields = (
         *_SUPPORTED_VALUES,

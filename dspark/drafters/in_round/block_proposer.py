@@ -11,10 +11,10 @@ import torch
 from torch import Tensor
 
 from dspark.drafters.blocks.on_torch.drafter import DrafterNetwork
-from dspark.drafters.in_round.proposer import DRAFTER_NETWORK, Draw, Text
+from dspark.drafters.in_round.proposer import Draw, Text
 from dspark.drafters.in_round.repetition import RepetitionBonus
 from dspark.models.engines.on_cuda.attention_plan import HeadSizes
-from dspark.models.engines.on_cuda.paged_attention import KeyRange, PagedAttention, PagedOperators
+from dspark.models.engines.on_cuda.paged_attention import KeyRange, LayerPages, PagedAttention, PagedOperators
 from dspark.models.engines.on_cuda.paged_batch import PagedBatch, PagedTokens, SegmentArrays
 from dspark.models.engines.on_cuda.paged_cache import KvShape, PagedKVCache
 from dspark.models.engines.on_cuda.sizes import pad_count
@@ -37,7 +37,7 @@ class BlockProposer:
         favours_repetition: bool,
     ) -> None:
         config = network.config
-        self.kv_shape = KvShape(config.layers, config.kv_heads, config.head_dim)
+        self.kv_shapes: Sequence[KvShape] = [KvShape(config.layers, config.kv_heads, config.head_dim)]
         self.tap_layers: Sequence[int] = config.target_layer_ids
         self.draft_ids: Tensor | None = draft_ids
         self._network = network
@@ -49,7 +49,7 @@ class BlockProposer:
         config = self._network.config
         self._cache = cache
         sizes = HeadSizes(config.heads, config.kv_heads, config.head_dim)
-        self._batch = PagedBatch(sizes, pad_count(cache.padding_slot) * config.block_rows, cache.device)
+        self._batch = PagedBatch([sizes], pad_count(cache.padding_slot) * config.block_rows, cache.device)
         self._bonus = None
         if self._favours_repetition:
             assert self.draft_ids is not None
@@ -121,8 +121,11 @@ class BlockProposer:
                 keys_by_kind[kind] = self._find_keys(positions, *kind)
             return keys_by_kind[kind]
 
-        layers = self._cache.networks[DRAFTER_NETWORK]
-        return PagedAttention(self._operators, self._cache, layers, tokens, find_keys, 1.0 if config.gemma else None)
+        def find_pages(layer: int) -> LayerPages:
+            return LayerPages(self._cache.networks[-1][layer])
+
+        scale = 1.0 if config.gemma else None
+        return PagedAttention(self._operators, self._cache, tokens, find_pages, find_keys, scale)
 
     def _find_keys(self, positions: Tensor, window: int, is_causal: bool) -> KeyRange:
         """Return what the blocks attend to in a layer with this sliding `window`, which is 0 for none."""

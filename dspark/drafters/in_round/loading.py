@@ -1,5 +1,8 @@
 """Loads a drafter into the process of a target on the engine `cuda`."""
 
+from copy import replace
+from itertools import chain
+
 import torch
 
 from dspark.drafters.blocks.checkpoint_network import find_tensors
@@ -9,19 +12,25 @@ from dspark.drafters.blocks.stored_drafter import StoredDrafter
 from dspark.drafters.draft_model import ModelSpec
 from dspark.drafters.in_round.block_proposer import BlockProposer
 from dspark.drafters.in_round.model_proposer import ModelProposer
-from dspark.drafters.in_round.proposer import DRAFTER_NETWORK, Proposer
+from dspark.drafters.in_round.mtp_proposer import MtpProposer
+from dspark.drafters.in_round.proposer import Proposer
 from dspark.drafters.kind import DrafterSpec
+from dspark.drafters.mtp.kind import MtpSpec, _find_head
+from dspark.drafters.mtp.on_torch import HeadLayers, place_weights
 from dspark.models.config import add_path_to_errors
 from dspark.models.engines.on_cuda.paged_decoder import PagedDecoder
 from dspark.models.engines.on_cuda.sizes import LOOKAHEAD_TOKENS
-from dspark.models.engines.on_torch.loading import load_target, load_tensors
+from dspark.models.engines.on_torch.layer_weights import EMBEDDING
+from dspark.models.engines.on_torch.loading import as_tensor, load_target, load_tensors
+from dspark.models.engines.on_torch.rotation import RopeTable
+from dspark.models.shapes import HEAD
 from dspark.targets.outline import TargetOutline
 
 
 def load_proposer(
     spec: DrafterSpec, outline: TargetOutline, target: PagedDecoder, *, favours_repetition: bool
 ) -> Proposer:
-    """Load a DSpark or DFlash checkpoint, or a draft model with the target's tokens. Raises ModelConfigError."""
+    """Load a DSpark or DFlash checkpoint, an MTP head, or a draft model. Raises ModelConfigError."""
     device = target.network.device
     dtype = target.network.dtype
     max_positions = target.network.max_positions + LOOKAHEAD_TOKENS
@@ -30,10 +39,25 @@ def load_proposer(
             model = load_target(
                 spec.source, device=str(device), dtype=dtype, max_positions=max_positions, operators=target.operators
             )
-        return ModelProposer(PagedDecoder(model, target.operators, DRAFTER_NETWORK), spec.shared_vocab_size)
+        return ModelProposer(PagedDecoder(model, target.operators, is_drafter=True), spec.shared_vocab_size)
+    if isinstance(spec, MtpSpec):
+        return _load_mtp_head(spec, target, max_positions)
     assert isinstance(spec, CheckpointSpec)
     checkpoint = StoredDrafter(spec.location)
     config, stored = find_tensors(checkpoint, outline)
     network = DrafterNetwork(config, load_tensors(stored, str(device), dtype), max_positions=max_positions)
     draft_ids = torch.from_numpy(checkpoint.draft_ids).to(device, torch.int64)
     return BlockProposer(network, target.operators, draft_ids, spec.draft_window, favours_repetition=favours_repetition)
+
+
+def _load_mtp_head(spec: MtpSpec, target: PagedDecoder, max_positions: int) -> MtpProposer:
+    """Load a head's layer. It shares the target's embedding and LM head, even if its file has copies of those."""
+    network = target.network
+    config = replace(spec.sizes, tied_embeddings=True)
+    stored = _find_head(spec.pinned_location.as_posix()).tensors()
+    tensors = ((name, as_tensor(tensor)) for name, tensor in stored.items() if name not in (EMBEDDING, HEAD))
+    weights = place_weights(config, chain([(EMBEDDING, network.embed)], tensors), network.device, network.dtype)
+    rope = RopeTable(
+        config.rotated_numbers, config.rope_theta, max_positions, network.device, network.dtype, config.rope_scaling
+    )
+    return MtpProposer(config, HeadLayers(config, weights, target.operators), network.lm_head, rope, target.operators)

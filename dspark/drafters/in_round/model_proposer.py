@@ -17,7 +17,7 @@ from torch import Tensor
 from dspark.drafters.in_round.proposer import Draw, Text
 from dspark.models.engines.on_cuda import trial
 from dspark.models.engines.on_cuda.paged_batch import PagedTokens, SegmentArrays
-from dspark.models.engines.on_cuda.paged_cache import PagedKVCache
+from dspark.models.engines.on_cuda.paged_cache import KvShape, PagedKVCache
 from dspark.models.engines.on_cuda.paged_decoder import PagedDecoder
 from dspark.models.engines.on_cuda.sizes import MAX_GRAPH_TOKENS, pad_count
 from dspark.models.engines.on_torch.graphs import StepGraphs
@@ -31,7 +31,7 @@ class ModelProposer:
     draft_ids: Tensor | None = None
 
     def __init__(self, decoder: PagedDecoder, shared_vocab_size: int) -> None:
-        self.kv_shape = decoder.kv_shape
+        self.kv_shapes: Sequence[KvShape] = decoder.kv_shapes
         self._decoder = decoder
         self._shared_vocab_size = shared_vocab_size
 

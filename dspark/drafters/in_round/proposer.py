@@ -1,7 +1,7 @@
 """The interface of a drafter that runs inside the target's round, which vLLM calls a proposer.
 
 A *chain* is one request's drafts. It follows the *anchor*, which is the last committed token. The drafter's KV entries
-are `PagedKVCache.networks[DRAFTER_NETWORK]`, and follow the target's block tables. So they are written for every
+are the last of `PagedKVCache.networks`, and follow the target's block tables. So they are written for every
 request, also while it takes no drafts, since a later request may share its pages.
 
 Nothing here can change a text. A drafter's errors only cost acceptance.
@@ -14,8 +14,6 @@ from torch import Tensor
 
 from dspark.models.engines.on_cuda.paged_batch import PagedTokens
 from dspark.models.engines.on_cuda.paged_cache import KvShape, PagedKVCache
-
-DRAFTER_NETWORK = 1
 
 type Draw = Callable[[Tensor, int, Tensor | None], Tensor]
 """Draws one draft for each request, from its logits [requests, draft vocabulary] at an index of the chain.
@@ -35,7 +33,7 @@ class Text(NamedTuple):
 class Proposer(Protocol):
     """A drafter on the target's GPU. A CUDA graph can capture `propose` and `write_context`."""
 
-    kv_shape: KvShape
+    kv_shapes: Sequence[KvShape]
     tap_layers: Sequence[int]
     """The target's layers whose hidden states (*taps*) it reads. Without any, `write_context` is not called."""
     draft_ids: Tensor | None

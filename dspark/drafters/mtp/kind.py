@@ -161,7 +161,7 @@ def _build_spec(where: str, head: StoredHead, target: DecoderConfig | TargetSize
                 f"the MTP head of {head.model.name} has {size_name} {head_size}, and the target {target_size}: "
                 "a head drafts only for its own model and for fine-tunes of that"
             )
-    head.warn_of_fields()
+    head.check_fields()
     digest = head.identity(whole_files=False)
     sizes = replace(config, tied_embeddings=target.tied_embeddings)
     spec = MtpSpec(Path(where), head.place, config.vocab_size, tap_width, config.max_context, digest, sizes)

@@ -1,4 +1,4 @@
-"""Finds the config fields of an MTP head that dspark ignores, so that the user can be warned of them.
+"""Finds the config fields of an MTP head that dspark does not know, and for which it refuses the head.
 
 A head has no configuration of its own. Its fields are those of its model that have `mtp` or `nextn` in their names.
 dspark always computes it as one of the model's attention layers, on the model's final hidden state.
@@ -8,7 +8,7 @@ import re
 from collections.abc import Mapping
 from typing import Any
 
-from dspark.drafters.ignored import unknown_fields
+from dspark.drafters.unknown import BOOKKEEPING_FIELDS, unknown_fields
 from dspark.models.files.gguf_container import GgufContainer
 
 _HEAD_FIELD_NAME = re.compile(r"(?:^|[._])(?:mtp|nextn)(?:[._]|$)")
@@ -28,8 +28,8 @@ _SUPPORTED_LAYER_TYPES = (["full_attention"], ["indexed_attention"])
 _KNOWN_IN_GGUF = ("nextn_predict_layers",)
 
 
-def ignored_fields(config_json: Mapping[str, Any], rope_theta: float) -> list[str]:
-    """Return the paths of the ignored fields in a config.json. `rope_theta` is the value that dspark uses."""
+def find_unknown(config_json: Mapping[str, Any], rope_theta: float) -> list[str]:
+    """Return the paths of the unknown fields in a config.json. `rope_theta` is the value that dspark uses."""
     fields = {name: value for name, value in config_json.items() if _HEAD_FIELD_NAME.search(name)}
     if isinstance(fields.get("mtp"), dict):  # as in Qwen4
         section = fields.pop("mtp")
@@ -37,14 +37,14 @@ def ignored_fields(config_json: Mapping[str, Any], rope_theta: float) -> list[st
     known = {*_IMPLIED_BY_TENSORS, *(name for name in _LAYER_TYPE_FIELDS if fields.get(name) in _SUPPORTED_LAYER_TYPES)}
     if fields.get("mtp.rope_theta") == rope_theta:
         known.add("mtp.rope_theta")
-    names = unknown_fields(fields, known)
+    names = unknown_fields(fields, known | BOOKKEEPING_FIELDS)
     if isinstance(text_config := config_json.get("text_config"), dict):
-        names += [f"text_config.{name}" for name in ignored_fields(text_config, rope_theta)]
+        names += [f"text_config.{name}" for name in find_unknown(text_config, rope_theta)]
     return names
 
 
-def ignored_keys(container: GgufContainer) -> list[str]:
-    """Return the ignored MTP keys in a GGUF's metadata. llama.cpp ignores them too."""
+def find_unknown_keys(container: GgufContainer) -> list[str]:
+    """Return the unknown MTP keys in a GGUF's metadata. llama.cpp would silently skip them."""
     prefix = f"{container.required('general.architecture')}."
     keys = (key.removeprefix(prefix) for key in container.keys_under(prefix))
     return [prefix + key for key in keys if _HEAD_FIELD_NAME.search(key) and key not in _KNOWN_IN_GGUF]

@@ -6,7 +6,7 @@ A *segment* is one request's new tokens, and a *slot* is its part of the KV cach
 *streams*, a *mixer* combines them for the LM head. `network.py` describes the methods.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 import numpy as np
@@ -23,6 +23,8 @@ from dspark.models.engines.on_torch.hyper_layer import HyperConnectionMixer, Hyp
 from dspark.models.engines.on_torch.kv_cache import KVCache
 from dspark.models.engines.on_torch.layer_weights import EMBEDDING, LayerWeights
 from dspark.models.engines.on_torch.loading import DTYPES, as_tensor
+from dspark.models.engines.on_torch.matrix import Matrix
+from dspark.models.engines.on_torch.operators import PLAIN_TORCH, Operators
 from dspark.models.engines.on_torch.placing import joined_weights
 from dspark.models.engines.on_torch.ragged_attention import RaggedAttention
 from dspark.models.engines.on_torch.rotation import RopeTable
@@ -42,19 +44,33 @@ class _Outputs(NamedTuple):
     is_finite: Tensor
 
 
-class _OneStream:
-    """The layers of a head like Qwen3.5's, whose hidden state is the output of its last norm."""
+class HeadLayers:
+    """The layers of a head like Qwen3.5's, whose hidden state is the output of its last `norm`."""
 
     def __init__(
-        self, config: DecoderConfig, weights: dict[str, Tensor], rope: RopeTable, staging: DeviceStaging
+        self, config: DecoderConfig, weights: dict[str, Tensor | Matrix], operators: Operators = PLAIN_TORCH
     ) -> None:
-        outer_weights = LayerWeights(weights, "model.", config.rms_eps)
-        self._embedding = weights[EMBEDDING]
+        outer_weights = LayerWeights(weights, "model.", config.rms_eps, operators)
+        self._embedding = outer_weights.embedding
         self._embedding_norm = outer_weights.norm("join_embedding_norm")
         self._hidden_norm = outer_weights.norm("join_hidden_norm")
         self._join = outer_weights.linear("join")
-        self._norm = outer_weights.norm("norm")
-        self._layer = DecoderLayer(config, 0, LayerWeights(weights, "model.layers.0.", config.rms_eps))
+        self.layer = DecoderLayer(config, 0, LayerWeights(weights, "model.layers.0.", config.rms_eps, operators))
+        self.norm = outer_weights.norm("norm")
+
+    def join(self, ids: Tensor, input_hidden: Tensor) -> Tensor:
+        """Return the input of `layer`, for tokens and the hidden states before them."""
+        parts = self._embedding_norm(self._embedding[ids]), self._hidden_norm(input_hidden)
+        return self._join(torch.cat(parts, dim=1))
+
+
+class _OneStream:
+    """A pass over `HeadLayers`."""
+
+    def __init__(
+        self, config: DecoderConfig, weights: dict[str, Tensor | Matrix], rope: RopeTable, staging: DeviceStaging
+    ) -> None:
+        self._layers = HeadLayers(config, weights)
         self._rope = rope
         self._staging = staging
 
@@ -69,9 +85,8 @@ class _OneStream:
             # On a GPU, `lay_out` reorders the tokens for batched attention, so the hidden states must follow them.
             ids, positions, attention, batch_indices, rows, _ = lay_out(cache, segments, output_rows, self._staging)
             input_hidden = torch.empty_like(input_hidden).index_copy_(0, batch_indices, input_hidden)
-        parts = self._embedding_norm(self._embedding[ids]), self._hidden_norm(input_hidden)
-        x = self._layer(self._join(torch.cat(parts, dim=1)), self._rope.at(positions), attention, None)
-        hidden = self._norm(x[rows])
+        x = self._layers.layer(self._layers.join(ids, input_hidden), self._rope.at(positions), attention, None)
+        hidden = self._layers.norm(x[rows])
         return _Outputs(hidden, hidden, x.isfinite().all())
 
 
@@ -79,11 +94,11 @@ class _SeveralStreams:
     """The layers of a head like Qwen4's, whose hidden state is its residual streams before the last mixer."""
 
     def __init__(
-        self, config: DecoderConfig, weights: dict[str, Tensor], rope: RopeTable, staging: DeviceStaging
+        self, config: DecoderConfig, weights: dict[str, Tensor | Matrix], rope: RopeTable, staging: DeviceStaging
     ) -> None:
         assert config.hyper_connections is not None
         outer_weights = LayerWeights(weights, "model.", config.rms_eps)
-        self._embedding = weights[EMBEDDING]
+        self._embedding = outer_weights.embedding
         self._embedding_norm = outer_weights.norm("join_embedding_norm")
         self._hidden_norm = outer_weights.stream_norm("join_hidden_norm", config.hyper_connections.streams)
         self._join = outer_weights.linear("join")
@@ -111,6 +126,22 @@ def _in_segment_order(segments: Sequence[Segment], output_rows: Sequence[int]) -
     return [np.array(values, np.int64) for values in (ids, positions, output_rows)]
 
 
+def place_weights(
+    config: DecoderConfig, tensors: Iterable[tuple[str, Tensor]], device: torch.device, dtype: torch.dtype
+) -> dict[str, Tensor | Matrix]:
+    """Place a head's weights as `joined_weights` does, which knows all but those of the join."""
+    join_weights = {}
+
+    def list_decoder_tensors() -> Iterator[tuple[str, Tensor]]:
+        for name, tensor in tensors:
+            if name.startswith(_JOIN_PREFIX):
+                join_weights[name] = tensor.to(device=device, dtype=dtype)
+            else:
+                yield name, tensor
+
+    return joined_weights(config, list_decoder_tensors(), device, dtype) | join_weights
+
+
 class TorchMtp:
     """An `MtpNetwork` with one residual stream, or with several if the model has hyper-connections."""
 
@@ -120,13 +151,10 @@ class TorchMtp:
         self._config = config
         self._device = torch.device(options.device)
         self._dtype = DTYPES[options.dtype]
-        decoder_tensors = (
-            (name, as_tensor(tensor)) for name, tensor in stored.items() if not name.startswith(_JOIN_PREFIX)
-        )
-        weights = joined_weights(config, decoder_tensors, self._device, self._dtype)
-        for name in (name for name in stored if name.startswith(_JOIN_PREFIX)):
-            weights[name] = as_tensor(stored[name]).to(device=self._device, dtype=self._dtype)
-        self._head = weights.get(HEAD, weights[EMBEDDING])
+        weights = place_weights(config, ((name, as_tensor(stored[name])) for name in stored), self._device, self._dtype)
+        head = weights.get(HEAD, weights[EMBEDDING])
+        assert isinstance(head, Tensor)
+        self._head = head
         rope = RopeTable(
             config.rotated_numbers, config.rope_theta, positions, self._device, self._dtype, config.rope_scaling
         )

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 
 from msgspec import Struct
 
-from dspark.drafters import ignored
+from dspark.drafters import unknown
 from dspark.drafters.kind import RequiredTensors
 from dspark.drafters.mtp import companion, known_fields, mtp_tensors
 from dspark.hub.model_files import CONFIGS, ModelFiles
@@ -65,10 +65,10 @@ class CheckpointHead(Struct, frozen=True):
     def prefixes(self) -> tuple[str, ...]:
         return (DRAFTER_PREFIX,)
 
-    def warn_of_fields(self) -> None:
-        """Warn of the fields in config.json that could affect the head, but that dspark ignores."""
-        names = known_fields.ignored_fields(self.config_json, self.config.rope_theta)
-        ignored.warn_of_fields(self.files.first_of(CONFIGS), names)
+    def check_fields(self) -> None:
+        """Raise ModelConfigError for an unknown field in config.json that could affect the head."""
+        with add_path_to_errors(self.files.first_of(CONFIGS)):
+            unknown.refuse_fields(known_fields.find_unknown(self.config_json, self.config.rope_theta))
 
     def tensors(self) -> dict[str, StoredTensor]:
         names = [name for name in self.files.tensors() if name.startswith(DRAFTER_PREFIX)]
@@ -91,8 +91,9 @@ class GgufHead(Struct, frozen=True):
     def prefixes(self) -> tuple[str, ...]:
         return "output_norm.", f"blk.{self.file.sizes().layers}."
 
-    def warn_of_fields(self) -> None:
-        ignored.warn_of_fields(self.file.path, known_fields.ignored_keys(self.file.container))
+    def check_fields(self) -> None:
+        with add_path_to_errors(self.file.path):
+            unknown.refuse_keys(known_fields.find_unknown_keys(self.file.container))
 
     def tensors(self) -> dict[str, StoredTensor]:
         if self.file is self.model.gguf:

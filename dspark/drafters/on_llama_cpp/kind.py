@@ -21,7 +21,7 @@ from typing import NoReturn
 
 from msgspec import Struct
 
-from dspark.drafters import ignored
+from dspark.drafters import unknown
 from dspark.drafters.blocks.gguf_drafter import GgufDrafter
 from dspark.drafters.draft_window import MIN_DRAFT_WINDOW, limit_to_window
 from dspark.drafters.kind import Drafter, LoadSettings, RequiredTensors, build_compatibility
@@ -31,7 +31,7 @@ from dspark.drafters.on_llama_cpp import finding, graph, known_keys, loading, on
 from dspark.drafters.on_llama_cpp.finding import DrafterFile
 from dspark.drafters.on_llama_cpp.graph import LlamaDrafterGraph, LlamaDrafterType
 from dspark.models import families
-from dspark.models.config import DecoderConfig, ModelConfigError, TargetSizes
+from dspark.models.config import DecoderConfig, ModelConfigError, TargetSizes, add_path_to_errors
 from dspark.models.engines.engine import LLAMA, ModelEngine, ModelEngineOptions
 from dspark.models.engines.footprint import Footprint
 from dspark.models.engines.llama_cpp import llama_install, offload, probe
@@ -72,9 +72,8 @@ class GraphSpec(Struct, frozen=True):
 
     @property
     def sliding_window(self) -> int | None:
-        """The attention's sliding window, if the packed engine supports the drafter and no `draft_window` is set."""
-        # It would change how a `draft_window` slides, and the peer may be an earlier release that reports none.
-        return self.packed.config.sliding_window if self.packed and self.draft_window is None else None
+        """The attention's sliding window, if the packed engine supports the drafter."""
+        return self.packed.config.sliding_window if self.packed else None
 
     @property
     def vocab_size(self) -> int:
@@ -318,7 +317,8 @@ def _build_spec(where: str, drafter_file: DrafterFile, target: DecoderConfig | T
     with drafter_file.located.naming_repository_in_errors() if drafter_file.located else nullcontext():
         drafter = graph.read(drafter_file.file)
         drafter.check_target(target)
-    ignored.warn_of_fields(drafter_file.file.path, known_keys.ignored_keys(drafter))
+        with add_path_to_errors(drafter_file.file.path):
+            unknown.refuse_keys(known_keys.find_unknown(drafter))
     draft_window = MIN_DRAFT_WINDOW if drafter.drafter_type is LlamaDrafterType.ASSISTANT else None  # it reads one tap
     spec = GraphSpec(Path(where), drafter_file, drafter, 2 * target.vocab_size * target.hidden_size, draft_window)
     if drafter.in_passes:

@@ -65,6 +65,8 @@ def resolve(target, drafter, **config):
         ("flash-next", TRAINED_HERE, None, "mixed"),
         ("experts", DFLASH, None, "mixed"),
         ("experts", DFLASH, "mean", "mean"),
+        ("experts", DFLASH | {"feature_tap_mode": "hc_mean"}, None, "mean"),
+        ("flash-next", DFLASH | {"aux_hidden_state": "hc_mix"}, None, "mixed"),
     ],
 )
 def test_only_flash_nexts_dflash_gets_the_mean_by_default(
@@ -83,6 +85,9 @@ def test_a_gguf_of_flash_next_is_known_by_its_sizes(tmp_path, layers, hidden_siz
     outline = open_outline(str(tiny.write(tmp_path / "q.gguf", "qwen4exp", {"block_count": layers}, tiny._ENDS)))
     outline.config = replace(outline.config, hidden_size=hidden_size)
     assert drafter_inputs.guess_tap_streams(spec, outline) == wanted
+    stating = tiny.rewritten(drafter, tmp_path / "stating.gguf", target_feature_tap="attn_input")
+    spec = on_llama_cpp.read(str(stating), open_outline(str(target)).config)
+    assert drafter_inputs.guess_tap_streams(spec, outline) == "mixed"
 
 
 def test_taps_that_the_target_cannot_give_are_refused(packed_pair, targets, tmp_path):
@@ -95,6 +100,10 @@ def test_taps_that_the_target_cannot_give_are_refused(packed_pair, targets, tmp_
         drafter_inputs.choose_tap_streams(*arguments, "mixed")
     assert drafter_inputs.choose_tap_streams(*arguments, None) == "mean"
     assert next(drafter_inputs.describe_inputs(*arguments, "mean")).startswith("warning")
+    stating_mixed = replace(pair.drafter.config, network=replace(pair.drafter.config.network, tap_streams="mixed"))
+    with pytest.raises(UserError, match="was trained on the next layer's mix"):
+        drafter_inputs.choose_tap_streams(stating_mixed, pair.outline, only_mean, None)
+    assert drafter_inputs.choose_tap_streams(stating_mixed, pair.outline, only_mean, "mean") == "mean"
 
 
 def test_a_pool_takes_no_second_drafter_that_reads_the_other_kind(targets, tmp_path):

@@ -90,7 +90,7 @@ def test_the_old_rope_field() -> None:
     ("changes", "named"),
     [
         ({"transformer_layer_config": {}}, "speculators_model_type"),
-        ({"transformer_layer_config": {}, "speculators_model_type": "eagle3"}, "speculators_model_type 'eagle3'"),
+        ({"transformer_layer_config": {}, "speculators_model_type": "mlp"}, "speculators_model_type 'mlp'"),
         ({"dflash_config": {"projector_type": "domino"}}, "projector_type 'domino'"),
         ({"dflash_config": {"mask_token_id": 3}}, "mask_token_id is 287, and 3 in dflash_config"),
         ({"dflash_config": 5}, "wrong type"),
@@ -109,7 +109,7 @@ def test_the_old_rope_field() -> None:
         ({"architectures": ["K3DSparkModel"]}, "architectures 'K3DSparkModel'"),
         ({"architectures": None}, "architectures"),
         ({"sample_from_anchor": False, "markov_head_type": "rnn"}, "sample_from_anchor"),
-        ({"sample_from_anchor": None}, "sample_from_anchor"),
+        ({"sample_from_anchor": "no"}, "sample_from_anchor"),
         ({"markov_head_type": "lstm"}, "markov_head_type 'lstm'"),
         ({"layer_types": ["sliding_attention"] * 2}, "sliding_window"),
         ({"layer_types": ["sliding_attention"] * 3}, "layer_types"),
@@ -126,7 +126,7 @@ def test_the_old_rope_field() -> None:
         ({"markov_rank": 0}, "markov_rank 0"),
         ({"mask_token_id": 288}, "mask_token_id 288"),
         ({"mask_token_id": -1}, "mask_token_id -1"),
-        ({"mask_token_id": None}, "mask_token_id must be an integer"),
+        ({"mask_token_id": None}, "lacks the field 'mask_token_id'"),
         ({"draft_vocab_size": 289}, "draft_vocab_size 289"),
         ({"num_key_value_heads": 3}, "num_key_value_heads 3"),
         ({"hidden_size": "64"}, "hidden_size must be an integer"),
@@ -143,14 +143,9 @@ def test_refusals_name_the_field(changes: dict[str, Any], named: str) -> None:
         "hidden_size",
         "num_hidden_layers",
         "num_attention_heads",
-        "num_key_value_heads",
-        "head_dim",
         "intermediate_size",
         "vocab_size",
-        "rms_norm_eps",
-        "max_position_embeddings",
         "target_layer_ids",
-        "num_target_layers",
         "mask_token_id",
         "block_size",
         "markov_rank",
@@ -161,9 +156,10 @@ def test_a_missing_field_is_named(field: str) -> None:
         from_json(without(field))
 
 
-def test_a_missing_rope_theta_is_named() -> None:
-    with pytest.raises(ModelConfigError, match="rope_theta"):
-        from_json(without("rope_parameters"))
+def test_a_field_for_which_trainers_have_a_default_may_be_null() -> None:
+    config = from_json(native(**dict.fromkeys(("rope_parameters", "rms_norm_eps", "num_key_value_heads", "head_dim"))))
+    assert (config.rope_theta, config.rms_eps) == (10_000, 1e-6)
+    assert (config.kv_heads, config.head_dim) == (config.heads, config.hidden_size // config.heads)
 
 
 @pytest.mark.parametrize("field", ["hidden_size", "vocab_size", "num_target_layers"])

@@ -72,6 +72,13 @@ def specforge(**fields):
     return LAYERS | {"architectures": ["DSparkDraftModel"], "dflash_config": nested}
 
 
+_OF_DSPARK = {"gamma": 7, "sample_from_anchor": True, "num_target_layers": None}
+FOR_SGLANG = (
+    specforge(conv_kernel_size=0, selector_rank=0, mask_token="<|MASK|>", final_logit_softcapping=None, **_OF_DSPARK)
+    | _OF_DSPARK
+    | {"specforge_artifact": {"format": "sglang"}, "dspark_config": {}, "dspark_target_layer_ids": None}
+    | {"rope_scaling": {"rope_type": "default", "use_fope": False}, "use_gemma_norm": False, "is_causal": False}
+)
 CASES = {
     "native": (NATIVE, {}),
     "flat": (NATIVE | {"architectures": ["DSparkDraftModel"]}, {}),
@@ -91,6 +98,9 @@ CASES = {
     "speculators windows": (speculators(7, SLIDING), {"windows": (6, 6), "causal": (0, 1)}),
     "speculators open windows": (speculators(7, SLIDING, sliding_window_non_causal=True), {"windows": (6, 6)}),
     "specforge": (specforge(), {}),
+    "specforge for sglang": (FOR_SGLANG, {}),
+    "use_gemma_norm": (specforge(use_gemma_norm=True), {}),
+    "specforge shift_label": (specforge(shift_label=False, block_size=8), {"rows": 8}),
     "specforge causal": (specforge(causal=True), {"causal": (0, 1)}),
     "specforge use_swa": (specforge(use_swa=True, swa_window_size=6), {"windows": (6, 6)}),
 }
@@ -109,6 +119,7 @@ def publish(directory, raw, source):
         own[EMBED] = torch.randn(288, config.hidden_size, generator=torch.Generator().manual_seed(4))
     elif config.draft_vocab_size == 288:
         del own[HEAD]
+    own = {name: weight - config.norm_offset if "norm" in name else weight for name, weight in own.items()}
     own = {name: weight.bfloat16() for name, weight in own.items()}
     if config.draft_vocab_size < 288:
         own |= {"d2t": draft_ids(config) - torch.arange(192), "t2d": torch.isin(torch.arange(288), draft_ids(config))}
@@ -118,13 +129,16 @@ def publish(directory, raw, source):
     (directory / "model.safetensors.index.json").write_text(json.dumps({"weight_map": files}))
     (directory / "config.json").write_text(json.dumps(raw))
     shared = {EMBED: as_tensor(target_embedding(source)), HEAD: as_tensor(target_head(source))}
-    return {name: weight.double().numpy() for name, weight in (shared | own).items()}
+    weights = {name: weight.double().numpy() for name, weight in (shared | own).items()}
+    if raw.get("dflash_config", {}).get("use_gemma_norm"):
+        weights |= {name: 1 + weight for name, weight in weights.items() if "norm" in name}
+    return weights
 
 
 @pytest.mark.expensive_except("*-packed")
 @pytest.mark.parametrize("dtype", ["fp32", "packed"])
 @pytest.mark.parametrize("case", CASES)
-def test_a_layout_drafts_like_the_plain_implementation(case, dtype, source, tmp_path, caplog):
+def test_a_layout_drafts_like_the_plain_implementation(case, dtype, source, tmp_path):
     raw, meaning = CASES[case]
     weights, stored = publish(tmp_path, raw, source), StoredDrafter(tmp_path)
     stored.config.check_target(source.config)
@@ -141,7 +155,6 @@ def test_a_layout_drafts_like_the_plain_implementation(case, dtype, source, tmp_
         assert confidences == pytest.approx(confidence_logits, abs=min(5 * bound, 0.25))
     print(f"{case}, {type(drafter).__name__}: {worst:.1e}")
     assert worst < bound
-    assert "that dspark does not" not in caplog.text
 
 
 def test_the_flat_name_is_refused_beside_other_layers_than_qwen3s():
@@ -181,34 +194,99 @@ def test_every_layout_obeys_dflash_query_causal_and_refuses_log_snr_conditioning
 
 
 @pytest.mark.parametrize("layout", LAYOUTS)
-def test_unknown_fields_and_unused_tensors_are_named_once(layout, source, tmp_path, caplog):
+def test_unknown_fields_are_refused_by_name(layout):
     raw = LAYOUTS[layout] | {"enable_correction_head": True, "absent": None}
     nested = {"speculators": "transformer_layer_config", "native": "rope_parameters"}.get(layout, "dflash_config")
-    publish(tmp_path, raw | {nested: raw[nested] | {"causal_head": True}}, source)
+    names = ", ".join(sorted([f"{nested}.causal_head", "enable_correction_head"]))
+    with pytest.raises(UserError, match=rf"fields that dspark does not know.*\({names}\): use another"):
+        from_json(raw | {nested: raw[nested] | {"causal_head": True}})
+
+
+def test_an_unused_tensor_is_refused_by_name(source, tmp_path):
+    publish(tmp_path, NATIVE, source)
     file = tmp_path / "model-0.safetensors"
     extra = ("log_snr_embed.fc1.weight", "rotary_emb.inv_freq", "verifier_norm.weight")
     save_file(load_file(file) | {name: torch.ones(4) for name in extra}, file.with_name("new"))
     file.with_name("new").replace(file)
-    for _ in range(2):
-        load_drafter(StoredDrafter(tmp_path), source, device="cpu", dtype="fp32")
-    of_fields, of_tensors = caplog.messages
-    names = ", ".join(sorted([f"{nested}.causal_head", "enable_correction_head"]))
-    assert f"config.json has fields that dspark does not know: {names}. " in of_fields
-    assert "has tensors that dspark does not use: log_snr_embed.fc1.weight. " in of_tensors
+    with pytest.raises(UserError, match=r"tensors that dspark does not know.*\(log_snr_embed.fc1.weight\)"):
+        StoredDrafter(tmp_path).tensors()
 
 
-@pytest.mark.parametrize("field", ["causal", "use_swa", "sliding_window_non_causal", "use_sliding_window"])
-def test_a_field_that_only_another_layout_obeys_is_named(field, tmp_path, caplog):
-    (tmp_path / "config.json").write_text(json.dumps(NATIVE | {field: True}))
-    read(tmp_path)
-    assert f"does not know: {field}. " in caplog.text
+@pytest.mark.parametrize("layout", LAYOUTS)
+@pytest.mark.parametrize(
+    ("field", "value"),
+    [
+        ("use_swa", True),  # which counts only inside `dflash_config`
+        ("window_slides", True),
+        ("hidden_activation", "gelu_pytorch_tanh"),
+        ("attention_mode", "mla"),
+        ("fc_norm", True),
+        ("conv_kernel_size", 2),
+        ("gamma", 3),
+        ("dspark_config", {"markov_rank": 8}),
+        ("feature_tap_mode", "other"),
+    ],
+)
+def test_a_value_that_would_be_computed_wrongly_is_refused(layout, field, value):
+    with pytest.raises(UserError, match=field):
+        from_json(LAYOUTS[layout] | {field: value})
 
 
-@pytest.mark.parametrize(("activation", "is_named"), [("gelu_pytorch_tanh", True), ("silu", False)])
-def test_gemmas_activation_is_named_in_a_drafter_that_computes_another(activation, is_named, tmp_path, caplog):
-    (tmp_path / "config.json").write_text(json.dumps(DFLASH | {"hidden_activation": activation}))
-    read(tmp_path)
-    assert ("does not know: hidden_activation. " in caplog.text) == is_named
+@pytest.mark.parametrize("layout", LAYOUTS)
+def test_a_null_field_counts_as_missing(layout):
+    raw = LAYOUTS[layout]
+    nulls = dict.fromkeys(("num_target_layers", "markov_head_type", "is_causal", "sample_from_anchor", "markov_rank"))
+    nulls |= dict.fromkeys(("projector_type", "enable_confidence_head", "max_position_embeddings", "dflash_config"))
+    sections = {name: nulls | raw[name] for name in ("dflash_config", "transformer_layer_config") if name in raw}
+    assert from_json(nulls | raw | sections) == from_json(raw)
+
+
+def test_a_null_in_dflash_config_switches_off_the_cap_of_the_target():
+    capped = DFLASH | {"final_logit_softcapping": 30}
+    uncapped = capped | {"dflash_config": DFLASH["dflash_config"] | {"final_logit_softcapping": None}}
+    assert (from_json(capped).logit_cap, from_json(uncapped).logit_cap) == (30, None)
+
+
+def test_what_specforge_exports_for_sglang():
+    config = from_json(FOR_SGLANG | SLIDING)
+    assert (config.block_size, config.markov_rank, config.num_target_layers, config.window_slides) == (7, 32, 0, True)
+    yarn = {"rope_type": "yarn", "factor": 4.0, "original_max_position_embeddings": 16}
+    exported = from_json(FOR_SGLANG | {"rope_scaling": yarn | {"attn_factor": 1.5, "extrapolation_factor": 1.0}})
+    assert exported == from_json(FOR_SGLANG | {"rope_scaling": yarn | {"attention_factor": 1.5}})
+    assert exported != from_json(FOR_SGLANG | {"rope_scaling": yarn})
+    with pytest.raises(UserError, match="partial_rotary_factor"):
+        from_json(FOR_SGLANG | {"partial_rotary_factor": 0.5})
+
+
+def test_what_torchspec_leaves_out_gets_its_defaults():
+    stated = {name: value for name, value in LAYERS.items() if name not in ("head_dim", "rope_parameters")}
+    stated |= {"_torchspec_version": "0.1.0", "mask_token_id": 11, "fc_norm": False}
+    taps = {"num_target_layers": 3, "target_num_hidden_layers": 12}
+    dspark = from_json(stated | taps | {"architectures": ["Qwen3DSparkModel"]})
+    assert (dspark.head_dim, dspark.rope_theta, dspark.block_size, dspark.markov_rank) == (16, 10_000, 7, 256)
+    assert (dspark.target_layer_ids, dspark.num_target_layers) == ((1, 5, 9), 12)
+    window = {"use_sliding_window": True, "sliding_window": 6, "max_window_layers": 1}
+    dflash2 = from_json(stated | window | {"architectures": ["DFlash2DraftModel"], "num_target_layers": 12})
+    assert (dflash2.convolution, dflash2.selector, dflash2.block_size) == ((2, 16), (256, 16), 15)
+    assert (dflash2.target_layer_ids, dflash2.windows, dflash2.scales_like_target) == ((1, 9), (0, 6), False)
+
+
+def test_the_windows_of_speculators_dflash2_are_bidirectional_by_default():
+    raw = speculators(7, SLIDING, markov_rank=None) | {"speculators_model_type": "dflash2"}
+    assert (from_json(raw).causal, from_json(raw | {"sliding_window_non_causal": False}).causal) == ((), (0, 1))
+
+
+@pytest.mark.parametrize(
+    "raw",
+    [
+        LAYERS | {"architectures": ["LlamaForCausalLMEagle3"]},
+        specforge() | {"architectures": ["Eagle3DraftModel"]},
+        speculators(7) | {"speculators_model_type": "eagle3"},
+    ],
+)
+def test_the_refusal_of_eagle3_names_the_form_that_runs(raw):
+    with pytest.raises(UserError, match=r"EAGLE-3 runs only from a GGUF, on llama\.cpp"):
+        from_json(raw)
 
 
 OF_TRANSFORMERS = {
@@ -242,27 +320,20 @@ PUBLISHED = {
 
 
 @pytest.mark.parametrize("publisher", PUBLISHED)
-def test_a_published_config_gets_no_warning(publisher, tmp_path, caplog):
-    (tmp_path / "config.json").write_text(json.dumps(PUBLISHED[publisher]))
-    read(tmp_path)
-    assert caplog.messages == []
+def test_a_published_config_is_read(publisher):
+    assert from_json(PUBLISHED[publisher]).target_layer_ids == (0, 2)
 
 
-def test_no_shipped_or_earlier_checkpoint_gets_a_warning(tmp_path, caplog):
+def test_every_shipped_or_earlier_checkpoint_opens():
     root = Path(__file__).parents[4]
     folders = [*root.glob("dspark/checkpoints/smollm2-*"), *root.glob("tests/compatibility/*/*run/checkpoint")]
     assert len(folders) > 5
-    for number, folder in enumerate(folders):
-        link = tmp_path / str(number)  # a path gets its warning only once in a process
-        link.symlink_to(folder)
-        StoredDrafter(link).tensors()
-    assert caplog.messages == []
+    assert all("fc.weight" in StoredDrafter(folder).tensors() for folder in folders)
 
 
 @pytest.mark.parametrize("drafter", [DFlash, Gemma4])
-def test_what_other_code_has_saved_gets_no_warning(drafter, source, tmp_path, caplog):
-    StoredDrafter(drafter(source.path).save(tmp_path)).tensors()
-    assert "that dspark does not" not in caplog.text
+def test_what_other_code_has_saved_opens(drafter, source, tmp_path):
+    assert "fc.weight" in StoredDrafter(drafter(source.path).save(tmp_path)).tensors()
 
 
 def test_a_gate_that_the_config_does_not_name_is_refused(source, tmp_path):

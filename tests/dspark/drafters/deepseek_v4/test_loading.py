@@ -262,11 +262,11 @@ def test_a_config_that_asks_for_other_arithmetic_is_refused_by_name(tmp_path, fi
 
 
 @pytest.mark.parametrize("layout", [dict, as_v41])
-def test_only_an_unknown_field_gets_a_warning(tmp_path, caplog, layout):
+def test_only_an_unknown_field_is_refused(tmp_path, layout):
     of_target = {"num_hash_layers": 3, "index_topk": 512, "engram_layer_ids": [1], "compress_rope_theta": 160_000}
     directory = write_model(tmp_path, layout(KNOWN | of_target | {"dspark_causal": True}))
-    deepseek_v4.read(str(directory), open_outline(str(directory)).config)
-    assert "config.json has fields that dspark does not know: dspark_causal. " in caplog.text
+    with pytest.raises(UserError, match=r"\(dspark_causal\).*config.json"):
+        deepseek_v4.read(str(directory), open_outline(str(directory)).config)
 
 
 def test_the_drafter_of_another_model_is_refused(model, tiny_pair):

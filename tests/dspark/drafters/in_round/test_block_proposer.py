@@ -48,10 +48,10 @@ def check_against_worker(kind, operators, dtype, tolerance):
     wanted = [[network.draft_logits(block, [7, DRAFT, DRAFT][: index + 1]) for block in blocks] for index in range(3)]
 
     proposer = BlockProposer(network, operators, torch.arange(1, device="cuda"), None, favours_repetition=False)
-    cache = PagedKVCache([proposer.kv_shape] * 2, len(LENGTHS), 300, None, network.device, dtype)
+    cache = PagedKVCache(proposer.kv_shapes, len(LENGTHS), 300, None, network.device, dtype)
     cache.networks[1].fill_(torch.nan)
     proposer.attach(cache, 512)
-    batch = PagedBatch(HeadSizes(config.heads, config.kv_heads, config.head_dim), 512, network.device)
+    batch = PagedBatch([HeadSizes(config.heads, config.kv_heads, config.head_dim)], 512, network.device)
     segments = [Segment(slot, 0, [0] * length) for slot, length in enumerate(LENGTHS)]
     batch.stage(cache, SegmentArrays.reserving(cache, segments), sum(LENGTHS))
     proposer.write_context(batch.read(sum(LENGTHS)), torch.cat(taps))

@@ -1,12 +1,14 @@
-"""A field about an MTP head that dspark does not obey gets a warning."""
+"""A field about an MTP head that dspark does not obey is refused."""
 
 import json
+from contextlib import nullcontext
 
 import pytest
 
 from dspark.drafters.mtp import kind
 from dspark.drafters.mtp.stored import head_of
 from dspark.drafters.on_llama_cpp import graph, known_keys
+from dspark.errors import UserError
 from dspark.models.files.gguf_source import GgufFile
 from dspark.random_models import tiny_hybrid
 from dspark.targets.outline import open_outline
@@ -27,7 +29,7 @@ def read_head(target):
         ({"layer_types": ["sliding_attention"]}, "mtp.layer_types"),
     ],
 )
-def test_the_published_fields_pass_and_others_are_named(tmp_path, caplog, changes, named):
+def test_the_published_fields_pass_and_others_are_named(tmp_path, changes, named):
     target = tiny_hybrid.write(tmp_path / "target")
     published = {
         "hybrid": True,
@@ -38,19 +40,15 @@ def test_the_published_fields_pass_and_others_are_named(tmp_path, caplog, change
     }
     config_json = json.loads((target / "config.json").read_text())
     config_json["text_config"] |= {"mtp": published | changes, "mtp_use_dedicated_embeddings": False}
-    (target / "config.json").write_text(json.dumps(config_json))
-    read_head(target)
-    if named:
-        assert f"config.json has fields that dspark does not know: text_config.{named}. " in caplog.text
-    else:
-        assert caplog.messages == []
+    (target / "config.json").write_text(json.dumps(config_json | {"unsloth_fixed_mtp": True}))
+    with pytest.raises(UserError, match=rf"\(text_config.{named}\).*config.json") if named else nullcontext():
+        read_head(target)
 
 
-def test_an_unknown_key_of_a_gguf_is_named_if_it_is_about_the_head(tmp_path, caplog):
+def test_an_unknown_key_of_a_gguf_is_named_if_it_is_about_the_head(tmp_path):
     original = write_gguf(tiny_hybrid.write(tmp_path / "target"), tmp_path / "target.gguf")
     read_head(original)
-    assert caplog.messages == []
     forked = tiny.rewritten(original, tmp_path / "forked.gguf", nextn_window=64, other_key=1)
-    read_head(forked)
-    assert "forked.gguf has fields that dspark does not know: qwen35.nextn_window. " in caplog.text
-    assert known_keys.ignored_keys(graph.read(GgufFile(forked))) == ["qwen35.nextn_window"]
+    with pytest.raises(UserError, match=r"\(qwen35.nextn_window\).*forked.gguf"):
+        read_head(forked)
+    assert known_keys.find_unknown(graph.read(GgufFile(forked))) == ["qwen35.nextn_window"]

@@ -1,0 +1,110 @@
+"""An MTP head inside the round. `proposer` describes the methods.
+
+The head's input at a position is that position's token, and the hidden state of the position before it. So an entry
+depends only on the text up to its own position, and a shared page is right for every request that has it. Position 0
+has no such input, and no token attends to it.
+
+In the context, the hidden states are the target's (*taps*). Along a chain they are the head's own, and `write_context`
+later overwrites those entries. A ring buffer keeps each slot's last taps, since the next round continues after
+whichever token was accepted last.
+"""
+
+from collections.abc import Sequence
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from dspark.drafters.in_round.proposer import Draw, Text
+from dspark.drafters.mtp.on_torch import HeadLayers
+from dspark.models.config import DecoderConfig
+from dspark.models.engines.on_cuda.attention_plan import HeadSizes
+from dspark.models.engines.on_cuda.paged_attention import KeyRange, LayerPages, PagedAttention, PagedOperators
+from dspark.models.engines.on_cuda.paged_batch import PagedBatch, PagedTokens, SegmentArrays
+from dspark.models.engines.on_cuda.paged_cache import KvShape, PagedKVCache
+from dspark.models.engines.on_cuda.sizes import MTP_KEPT_TAPS, pad_count
+from dspark.models.engines.on_torch.linear import Linear
+from dspark.models.engines.on_torch.rotation import RopeTable
+from dspark.models.segments import FINAL_NORM
+
+
+class MtpProposer:
+    """A `Proposer` for the head `layers`, whose attention has the target's sizes."""
+
+    tap_layers: Sequence[int] = (FINAL_NORM,)
+    draft_ids: Tensor | None = None
+
+    def __init__(
+        self, config: DecoderConfig, layers: HeadLayers, lm_head: Linear, rope: RopeTable, operators: PagedOperators
+    ) -> None:
+        self.kv_shapes: Sequence[KvShape] = [KvShape(1, config.kv_heads, config.head_dim)]
+        self._config = config
+        self._layers = layers
+        self._lm_head = lm_head
+        self._rope = rope
+        self._operators = operators
+
+    def attach(self, cache: PagedKVCache, max_pass_tokens: int) -> None:
+        config = self._config
+        self._cache = cache
+        sizes = HeadSizes(config.heads, config.kv_heads, config.head_dim)
+        self._anchors = PagedBatch([sizes], pad_count(cache.padding_slot), cache.device)
+        self._kept_taps = self._rope.cos.new_zeros(cache.padding_slot + 1, MTP_KEPT_TAPS, config.hidden_size)
+        self.stage([], 1, 1)
+        self.propose(1, 1, lambda logits, index, forced_tokens: self._anchors.ids[:1])
+
+    def add_request(self, text: Text, *, is_nearly_greedy: bool) -> None:
+        """Forget the slot's taps. The prefix cache has none, so the one entry after a hit gets zeros as its input."""
+        self._kept_taps[text.slot].zero_()
+
+    def stage(self, texts: Sequence[Text], padded_count: int, depth: int) -> None:
+        for slot, _, anchor_position in texts:
+            self._cache.reserve(slot, anchor_position, anchor_position + depth)
+        rows = [(slot, anchor_position, tokens[-1]) for slot, tokens, anchor_position in texts]
+        slots, anchor_positions, anchors = np.array(rows, np.int64).reshape(-1, 3).T
+        segments = SegmentArrays(slots, anchor_positions, np.ones(len(texts), np.int64), anchors)
+        self._anchors.stage(self._cache, segments, padded_count, lookahead_tokens=depth - 1)
+
+    def propose(self, padded_count: int, depth: int, draw: Draw) -> list[Tensor]:
+        tokens = self._anchors.read(padded_count)
+        hidden = self._read_previous_taps(tokens)
+        first_keys = torch.ones_like(tokens.positions)
+        chain: list[Tensor] = []
+        for index in range(depth):
+            if chain:
+                tokens = tokens._replace(ids=chain[-1], positions=tokens.positions + 1)
+            attention = self._make_attention(tokens, (first_keys, tokens.positions))
+            x = self._layers.join(tokens.ids, hidden)
+            hidden = self._layers.norm(self._layers.layer(x, self._rope.at(tokens.positions), attention, None))
+            chain.append(draw(self._lm_head(hidden), index, None))
+        return chain
+
+    def write_context(self, tokens: PagedTokens, taps: Tensor) -> None:
+        taps = taps.to(self._kept_taps.dtype)
+        slots = tokens.slots
+        follows_own_token = torch.zeros_like(slots, dtype=torch.bool)
+        follows_own_token[1:] = slots[1:] == slots[:-1]
+        hidden = torch.where(follows_own_token[:, None], taps.roll(1, 0), self._read_previous_taps(tokens))
+        # Only the entries matter, so each token attends to itself alone.
+        attention = self._make_attention(tokens, (tokens.positions, tokens.positions))
+        x = self._layers.join(tokens.ids, hidden)
+        self._layers.layer.add_attention(x, self._rope.at(tokens.positions), attention)
+
+        # Of two tokens with one place in the ring buffer, the earlier goes to the slot of the padding.
+        keeping_slots = slots.clone()
+        is_overwritten = slots[MTP_KEPT_TAPS:] == slots[:-MTP_KEPT_TAPS]
+        keeping_slots[:-MTP_KEPT_TAPS].masked_fill_(is_overwritten, self._cache.padding_slot)
+        self._kept_taps[keeping_slots, tokens.positions % MTP_KEPT_TAPS] = taps
+
+    def keep(self, slot: int, length: int) -> None:
+        """Do nothing, since only `write_context` writes entries that stay."""
+
+    def catch_up(self, texts: Sequence[Text]) -> None:
+        """Do nothing, since `write_context` leaves no token out."""
+
+    def _read_previous_taps(self, tokens: PagedTokens) -> Tensor:
+        return self._kept_taps[tokens.slots, (tokens.positions - 1) % MTP_KEPT_TAPS]
+
+    def _make_attention(self, tokens: PagedTokens, keys: KeyRange) -> PagedAttention:
+        pages = LayerPages(self._cache.networks[-1][0])
+        return PagedAttention(self._operators, self._cache, tokens, lambda layer: pages, lambda layer: keys)
