@@ -1,6 +1,6 @@
-"""Checks a text against a grammar that dspark itself has written, without a model's vocabulary or a child process.
+"""Checks a text against a grammar, without a model's vocabulary or a child process.
 
-A client's grammar must not come here, because only `grammar_trial` bounds the work on it.
+Nothing here bounds the work. So a client's grammar may come here only in a child with limits, after `grammar_trial`.
 """
 
 from collections.abc import Iterable, Sequence

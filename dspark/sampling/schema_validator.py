@@ -1,4 +1,4 @@
-"""Validates finished answers and tool calls against their schemas, in a child process.
+"""Validates finished answers and tool calls against their schemas or Lark grammars, in a child process.
 
 A pattern can backtrack, and nested unions can take exponential time. Neither can be interrupted inside a process, so
 the child has a limit on processor time. It is separate from the child that compiles grammars, which may be busy for a
@@ -40,7 +40,7 @@ class SchemaValidator:
         self._thread.submit(self._child.connect)
 
     async def find_violation(self, check: SchemaCheck, text: str, *, is_cut: bool = False) -> str | None:
-        """Return why the JSON `text` cannot count as valid, or None. Raises ChildError.
+        """Return why `text` cannot count as valid, or None. Raises ChildError.
 
         A text that `is_cut` by a token limit is validated only if it holds a whole value.
         """
@@ -51,7 +51,7 @@ class SchemaValidator:
         timeout_s = max(progress.read_deadline_s(), progress.EXPECTED_TIME_FACTOR * CPU_SECONDS)
         try:
             reply = self._child.connect().call(
-                "validate", check.document, text, is_cut, CPU_SECONDS, timeout_s=timeout_s
+                "validate", check.document, check.is_lark, text, is_cut, CPU_SECONDS, timeout_s=timeout_s
             )
         except ChildEndedError as error:
             if error.exit_status == system.OUT_OF_TIME:
@@ -91,10 +91,18 @@ def find_violation(document: str, text: str, is_cut: bool = False) -> str | None
     return None
 
 
-def _validate(_: bytes, document: str, text: str, is_cut: bool, cpu_s: float) -> CallReply:
+def _find_lark_violation(grammar: str, text: str) -> str | None:
+    from dspark.sampling.grammar import GrammarSpec
+    from dspark.sampling.grammar_check import accepts
+
+    is_valid = accepts(GrammarSpec("lark", grammar), 0, [text.encode(errors="surrogatepass")])
+    return None if is_valid else "the grammar does not allow its input"
+
+
+def _validate(_: bytes, document: str, is_lark: bool, text: str, is_cut: bool, cpu_s: float) -> CallReply:
     system.limit_cpu_time(cpu_s)
     try:
-        return CallReply(find_violation(document, text, is_cut))
+        return CallReply(_find_lark_violation(document, text) if is_lark else find_violation(document, text, is_cut))
     finally:
         system.limit_cpu_time(0)
 

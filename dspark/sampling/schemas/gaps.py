@@ -13,6 +13,8 @@ class SchemaCheck:
     """Whether it describes the arguments of a tool call, and not the answer."""
     document: str
     """The schema as JSON text, rewritten for the validator by `StandardForm`."""
+    is_lark: bool = False
+    """Whether `document` is instead the Lark grammar of a custom tool's text."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,4 +1,4 @@
-"""Validates a generated answer or tool call against its JSON schema, if its grammar cannot enforce all of it.
+"""Validates a generated answer or tool call against its schema or format, if its grammar cannot enforce all of it.
 
 A violation fails the request. A text is validated before the delta that completes it is sent, because a client may run
 a tool as soon as the stream says that the call is complete.
@@ -7,6 +7,7 @@ a tool as soon as the stream says that the call is complete.
 from collections.abc import Sequence
 
 from dspark.sampling.schema_validator import SchemaValidator
+from dspark_spark.chat.messages import custom_input
 from dspark_spark.chat.output_parser import OutputParser, OutputSpec
 from dspark_spark.engine.api import Delta, SchemaCheck
 from dspark_spark.monitoring.finish_reasons import FINISH_LENGTH, FINISH_STOP
@@ -16,13 +17,15 @@ SCHEMA_VIOLATION = "schema_violation"
 
 
 class AnswerChecks:
-    """The schemas to validate in one request: at most one for the answer, and one for each tool's arguments."""
+    """The schemas to validate in one request: at most one for the answer, and those of the tools' arguments."""
 
     def __init__(self, validator: SchemaValidator, checks: Sequence[SchemaCheck], output_spec: OutputSpec) -> None:
         self.validator = validator
         self.output_spec = output_spec
         self.answer_check = next((check for check in checks if not check.is_of_arguments), None)
-        self.by_schema_name = {check.name: check for check in checks}
+        self.by_schema_name: dict[str, list[SchemaCheck]] = {}
+        for check in checks:
+            self.by_schema_name.setdefault(check.name, []).append(check)
         validator.start_soon()
 
 
@@ -43,8 +46,9 @@ class ChoiceChecker:
             if call.complete:
                 self._checked_call_count += 1
                 schema_name = self._checks.output_spec.tool(call.name).schema_path
-                if check := self._checks.by_schema_name.get(schema_name):
-                    await self._validate(check, f"the model's call of {call.name}", call.arguments, is_cut=False)
+                for check in self._checks.by_schema_name.get(schema_name, ()):
+                    text = custom_input(call.arguments) if check.is_lark else call.arguments
+                    await self._validate(check, f"the model's call of {call.name}", text, is_cut=False)
         if self._checks.answer_check and not calls and delta.finish_reason in (FINISH_STOP, FINISH_LENGTH):
             is_cut = delta.finish_reason == FINISH_LENGTH or delta.stop_reason is not None
             await self._validate(self._checks.answer_check, "the model's answer", "".join(self._content), is_cut=is_cut)

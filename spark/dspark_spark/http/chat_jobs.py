@@ -17,6 +17,7 @@ from dspark_spark.chat.conversation import Conversation
 from dspark_spark.chat.output_parser import OutputSpec
 from dspark_spark.chat.reasoning import ANSWER, MarkerReasoningParser, Phase, ReasoningParser, RequestReasoning
 from dspark_spark.chat.reasoning_budget import EFFORT_TOKENS, make_reasoning_budget, make_reopening_ban
+from dspark_spark.chat.tools.custom_formats import add_format_checks
 from dspark_spark.chat.tools.grammar import call_grammar, parameter_kinds
 from dspark_spark.chat.tools.selection import ToolSelection
 from dspark_spark.chat.tools.template_adapter import TemplateAdapter
@@ -82,6 +83,7 @@ class ChatJobs(Struct, frozen=True):
         output_spec = OutputSpec(reasoning=reasoning, budget=token_forcer if limits_free_text else None)
         shown_tokens = dict(params.shown_tokens)
         if selection is not None:
+            gaps = await add_format_checks(self.engine, selection, gaps)
             call_format = self.adapter.call_format
             if constraint is not None:
                 call_format = replace(call_format, first_only=True)  # later in a JSON answer, a marker is only a string

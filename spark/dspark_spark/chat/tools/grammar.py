@@ -12,6 +12,7 @@ from msgspec import Struct
 from numpy.typing import NDArray
 
 from dspark_spark.chat.tools.call_rules import call_rules, start_rules
+from dspark_spark.chat.tools.custom_formats import enforced_parameters
 from dspark_spark.chat.tools.formats import DERIVED
 from dspark_spark.chat.tools.selection import ToolDefinition, ToolSelection
 from dspark_spark.chat.tools.template_adapter import TemplateAdapter
@@ -113,7 +114,7 @@ def _find_json_opening(tokenizer: ServingTokenizer, answer: GrammarState, call_o
 def _argument_schema(adapter: TemplateAdapter, tool: ToolDefinition) -> Schema:
     """Return the schema of a tool's arguments. An empty list of parameters means that it takes none."""
     path = tool.schema_path
-    schema = ANY_OBJECT | (tool.parameters or {"properties": {}}) | {"nullable": False}
+    schema = ANY_OBJECT | (enforced_parameters(tool) or {"properties": {}}) | {"nullable": False}
     if schema["type"] != "object":
         raise bad_request(f'{path}: give a schema of the type "object"', path)
     if schema.get("properties") == {} and not _PROPERTY_KEYWORDS & schema.keys():

@@ -30,6 +30,8 @@ class ToolDefinition(Struct, frozen=True):
     schema_field: str = "parameters"
     namespace: str | None = None
     custom: bool = False
+    lark_grammar: str | None = None
+    """The grammar of a custom tool's text. `custom_formats` enforces it."""
 
     @property
     def schema_path(self) -> str:
@@ -64,7 +66,7 @@ def full_name(namespace: str | None, name: str) -> str:
 
 
 class Toolbox(Struct):
-    """Collects a request's tools. `ignored_fields` has the paths of omitted tools and of unenforced formats."""
+    """Collects a request's tools. `ignored_fields` has the paths of omitted tools."""
 
     tools: list[ToolDefinition] = []
     ignored_fields: list[str] = []
@@ -82,19 +84,24 @@ class Toolbox(Struct):
         )
 
     def add_custom(self, path: str, custom: CustomTool, namespace: str | None = None) -> None:
-        """Add a custom tool, whose free text goes in a JSON string. A regex is enforced there, but not Lark."""
+        """Add a custom tool, whose free text goes in a JSON string. Raises ApiError 400."""
+        tool = ToolDefinition(custom.name, custom.description or "", path=path, schema_field="format", custom=True)
         input_schema: dict[str, Any] = {"type": "string"}
-        input_format = custom.format or {}
-        grammar = inner if isinstance(inner := input_format.get("grammar"), dict) else input_format
-        if isinstance(definition := grammar.get("definition"), str):
-            if grammar.get("syntax") == "regex":
+        input_format = custom.format or {"type": "text"}
+        # Chat completions nest the grammar, and responses do not.
+        match input_format.get("grammar") or input_format:
+            case {"syntax": "regex", "definition": str(definition)}:
                 input_schema["pattern"] = f"^(?:{definition})$"
-            else:
+            case {"syntax": "lark", "definition": str(definition)}:
                 input_schema["description"] = f"A text of this grammar:\n{definition}"
-                self.ignored_fields.append(f"{path}.format")
+                tool = replace(tool, lark_grammar=definition)
+            case {"type": "text"}:
+                pass
+            case _:
+                remedy = 'give the type "text", or a grammar with the syntax "lark" or "regex" and a definition'
+                raise bad_request(f"{tool.schema_path}: {remedy}", tool.schema_path)
         schema = {"type": "object", "properties": {CUSTOM_INPUT: input_schema}, "required": [CUSTOM_INPUT]}
-        tool = ToolDefinition(custom.name, custom.description or "", schema, False, path, "format", custom=True)
-        self._add(tool, namespace)
+        self._add(replace(tool, parameters=schema), namespace)
 
     def _add(self, tool: ToolDefinition, namespace: str | None) -> None:
         name = full_name(namespace, tool.name)
