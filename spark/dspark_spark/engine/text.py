@@ -163,7 +163,8 @@ class TextStream:
     So a stop wins over `max_tokens` when the same token brings both.
 
     The token that ends the text counts as generated. The text of EOS or of a stop token is not released, and a stop
-    string is cut off. `include_stop_str_in_output` releases stop tokens and stop strings.
+    string is cut off. `include_stop_str_in_output` releases all three, though a special token has text only if it
+    is among the `shown_tokens`.
     """
 
     def __init__(
@@ -236,7 +237,11 @@ class TextStream:
         """Count and decode one token, and check whether it ends the text."""
         self.token_count += 1
         if token_id in self._eos_ids:
-            return self._end("", FINISH_STOP, None)
+            # EOS is checked first, so no stop string matches in its text.
+            ended = self._end("", FINISH_STOP, None)
+            is_shown = self._shows_stop and ended.stop_reason is None
+            eos_text = self._detokenizer.push(token_id) + self._detokenizer.flush() if is_shown else ""
+            return ended._replace(text=ended.text + eos_text)
         if token_id in self._stop_ids and not self._shows_stop:
             return self._end("", FINISH_STOP, token_id)
         text, matched_stop = self._scan(self._detokenizer.push(token_id), is_last=False)

@@ -7,7 +7,7 @@ offset, and holds its logprob back until the output parser knows which part the 
 import codecs
 import math
 from collections import deque
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 
 from msgspec import Struct
 
@@ -88,11 +88,18 @@ class LogprobFormatter(Struct, frozen=True):
 
         An entry is None for the first token of an echoed prompt, which has no logprob.
         """
+        tokens = []
+        top_logprobs: list[dict[str, float] | None] = []
+        for token, entry in zip(ids, entries, strict=True):
+            logprob_by_id = {} if entry is None else dict((*entry.top[:top_count], (token, entry.logprob)))
+            names = self._name_uniquely(logprob_by_id or (token,))
+            tokens.append(names[token])
+            top_logprobs.append({names[i]: logprob for i, logprob in logprob_by_id.items()} or None)
         return TextLogprobs(
             text_offset=offsets,
-            tokens=[self._name_and_bytes(token)[0] for token in ids],
+            tokens=tokens,
             token_logprobs=[None if entry is None else entry.logprob for entry in entries],
-            top_logprobs=[None if entry is None else self._top_logprobs_by_name(entry, top_count) for entry in entries],
+            top_logprobs=top_logprobs,
         )
 
     def prompt(self, entries: Sequence[TokenLogprob], top_count: int) -> PromptLogprobs:
@@ -106,11 +113,16 @@ class LogprobFormatter(Struct, frozen=True):
             )
         return positions
 
-    def _top_logprobs_by_name(self, entry: TokenLogprob, top_count: int) -> dict[str, float]:
-        return {
-            self._name_and_bytes(token)[0]: logprob
-            for token, logprob in (*entry.top[:top_count], (entry.token_id, entry.logprob))
-        }
+    def _name_uniquely(self, ids: Iterable[int]) -> dict[int, str]:
+        """Name the tokens of one position. Of several with the same text, all but the last are named by their ids.
+
+        A vocabulary with byte fallback lists `<0x41>` before the piece `A`, so the piece keeps the text.
+        """
+        id_by_name: dict[str, int] = {}
+        for token in sorted(ids, reverse=True):
+            name = self._name_and_bytes(token)[0]
+            id_by_name[f"token_id:{token}" if name in id_by_name else name] = token
+        return {token: name for name, token in id_by_name.items()}
 
     def _name_and_bytes(self, token: int) -> tuple[str, list[int]]:
         """Return a token's name and bytes. A part of a character is named by its bytes, so that names are unique."""

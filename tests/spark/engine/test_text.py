@@ -79,6 +79,14 @@ def test_eos_counts_and_shows_nothing() -> None:
     assert stream().push([65, OTHER_EOS, 66]) == PushedText(2, "A", "stop")
 
 
+def test_eos_is_spelled_out_only_if_stops_and_special_tokens_are_both_shown() -> None:
+    shown = {EOS: b"</s>"}
+    both = stream(include_stop_str_in_output=True, shown_tokens=shown, stop=("A<", "/"))
+    assert both.push([65, EOS, 66]) == PushedText(2, "A</s>", "stop")
+    assert stream(include_stop_str_in_output=True).push([65, EOS]).text == "A"
+    assert stream(shown_tokens=shown).push([65, EOS]).text == "A"
+
+
 def test_ignore_eos_goes_on_unless_the_id_is_a_stop_token() -> None:
     assert stream(ignore_eos=True).push([65, EOS, 66]) == PushedText(3, "AB")
     assert stream(ignore_eos=True, stop_token_ids=(EOS,)).push([65, EOS, 66]) == PushedText(2, "A", "stop", EOS)
