@@ -222,8 +222,8 @@ def on_disk(where: str) -> Path | None:
         return None
     file = resolved.find_path()
     program = resolved.store
-    ignored_part = "template" if program is ModelStore.OLLAMA else "settings"
-    say_once(f"{where} is {program}'s {file}, without {program}'s own {ignored_part}")
+    caveat = "" if program is ModelStore.OLLAMA else f", without {program}'s own settings"
+    say_once(f"{where} is {program}'s {file}{caveat}")
     return file
 
 

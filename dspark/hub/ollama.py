@@ -57,10 +57,12 @@ class _Manifest(NamedTuple):
 
 
 class Modelfile(Struct, frozen=True):
-    """The SYSTEM and PARAMETER lines of an Ollama model. Models with the same weights may differ in them."""
+    """The SYSTEM, PARAMETER and TEMPLATE lines of an Ollama model. Models with the same weights may differ in them."""
 
     system_prompt: str = ""
     parameters: dict[str, Any] = {}
+    template: str = ""
+    """The chat template, in the language of Go's `text/template`."""
 
 
 def find_listed_name(name: str) -> str | None:
@@ -89,11 +91,19 @@ def read_modelfile(name: str) -> Modelfile:
 def _read_modelfile(name: str, layers: dict[str, list[Path]]) -> Modelfile:
     try:
         system_prompt = layers["system"][-1].read_text("utf-8") if "system" in layers else ""
-        return Modelfile(system_prompt, read_json(layers["params"][-1]) if "params" in layers else {})
+        parameters = read_json(layers["params"][-1]) if "params" in layers else {}
+        return Modelfile(system_prompt, parameters, _read_template(layers))
     except (OSError, ValueError) as error:
         raise ModelConfigError(
-            f"the system prompt or the parameters of Ollama's {name} cannot be read ({error}): pull or create it again"
+            f"the Modelfile of Ollama's {name} cannot be read ({error}): pull or create it again"
         ) from None
+
+
+def _read_template(layers: dict[str, list[Path]]) -> str:
+    """Return the TEMPLATE, or "" if Ollama has a *renderer* for the model, which is code that replaces any template."""
+    if "template" not in layers or any(read_json(config).get("renderer") for config in layers.get("config", ())):
+        return ""
+    return layers["template"][-1].read_text("utf-8")
 
 
 def find_projector(name: str, gguf: Path) -> Path | None:
@@ -175,8 +185,10 @@ def _read_layers(root: Path, manifest: Path) -> dict[str, list[Path]]:
             is_reference = "digest" in variant and not variant.get("layers")
             if is_reference and not os.path.isfile(blob_of(variant)):
                 continue
-            layers: dict[str, list[Path]] = {}
-            for layer in (read_json(blob_of(variant)) if is_reference else variant)["layers"] or ():
+            listing = read_json(blob_of(variant)) if is_reference else variant
+            config = listing.get("config") or {}
+            layers = {"config": [blob_of(config)]} if config.get("digest") and os.path.isfile(blob_of(config)) else {}
+            for layer in listing["layers"] or ():
                 layers.setdefault(layer["mediaType"].removeprefix(_LAYER_TYPE_PREFIX), []).append(blob_of(layer))
             if "model" in layers:
                 candidates.append(layers)

@@ -31,6 +31,7 @@ def pulled(root, path=f"{OWN_HOST}/library/tiny/1b", layers=("template", "model"
 
     digests = {kind: kind for kind in layers}
     put(root / "blobs" / "sha256-params", "{}")
+    put(root / "blobs" / "sha256-template", "")
     for kind, text in contents.items():
         digests[kind] = hashlib.sha256(text.encode()).hexdigest()
         put(root / "blobs" / f"sha256-{digests[kind]}", text)

@@ -61,7 +61,7 @@ def test_a_gguf_without_a_suffix_is_one_for_every_role(home, by_name):
         (["model", "adapter"], "has an adapter.*llama-export-lora -m .*sha256.*a-lora-adapter"),
         (["tensor"], "keeps no GGUF"),
         (["model", "messages"], "has MESSAGE lines.*sha256-model for the weights alone"),
-        (["model", "system"], "the system prompt or the parameters of Ollama's tiny:1b cannot be read"),
+        (["model", "system"], "the Modelfile of Ollama's tiny:1b cannot be read"),
     ],
 )
 def test_what_is_more_or_less_than_a_gguf_is_refused(home, layers, words):
