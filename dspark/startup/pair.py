@@ -6,8 +6,6 @@ a drafter's GGUF that is published beside the target's GGUF, and a `GraphSpec` d
 `say` prints a line for the user.
 """
 
-import hashlib
-import json
 from collections.abc import Callable
 from copy import replace
 from pathlib import Path
@@ -22,9 +20,9 @@ from dspark.drafters.on_llama_cpp.graph import LlamaDrafterType
 from dspark.drafters.on_llama_cpp.kind import GraphSpec
 from dspark.drafters.register import kind_of
 from dspark.images.interface import NoImageEncoder
-from dspark.models.config import ModelConfigError, read_json
+from dspark.models.config import ModelConfigError
 from dspark.models.engines.engine import LLAMA, PACKED, ModelEngine
-from dspark.models.files import kept_files
+from dspark.models.identity import ModelIdentity
 from dspark.models.segments import FINAL_NORM
 from dspark.models.text.tokenizer import ChatTokenizer
 from dspark.startup import drafter_choice
@@ -42,8 +40,8 @@ from dspark.startup.speculative import (
     read_drafter,
 )
 from dspark.startup.worker_origin import WorkerOrigin
+from dspark.targets.identification import identify_files
 from dspark.targets.outline import SourceOutline
-from dspark.targets.source import DirectorySource
 from dspark_proto.limits import DEPTH_MAX
 
 _COMPANION_METHODS = {
@@ -108,15 +106,10 @@ class ModelPair(Struct, frozen=True):
         tokenizer = self.outline.tokenizer().ending_at(self.engine.description.eos_ids)
         return tokenizer.with_system_prompt(self.target.located.modelfile.system_prompt)
 
-    def digest_other_files(self) -> dict[str, str]:
-        """Return the digests of the files other than the weights that affect the logits: config and image encoder."""
-        digests = {}
-        if isinstance(source := self.engine.source, DirectorySource):
-            config = read_json(kept_files.locate(source.path) / "config.json")
-            digests["config_digest"] = hashlib.sha256(json.dumps(config, sort_keys=True).encode()).hexdigest()[:12]
-        if isinstance(self.encoder, ChosenEncoder):
-            digests["encoder_digest"] = kept_files.read_digest(self.encoder.file.path, lambda path: [path])[:12]
-        return digests
+    def identify(self) -> ModelIdentity:
+        """Return the identity of the target's files, including its image encoder. Raises UserError."""
+        encoder_file = self.encoder.file.path if isinstance(self.encoder, ChosenEncoder) else None
+        return identify_files(self.engine.source, encoder_file)
 
     def lookup_settings(self, beside_drafter: bool) -> PromptLookupSettings | None:
         """Return the settings of prompt lookup, limited to the depth that the engine can roll back.

@@ -1,7 +1,7 @@
-"""Finds the sampling and tokenizer keys that a model's publisher has set, and that dspark ignores.
+"""Finds the sampling and tokenizer keys that a model's publisher has set, and that dspark would ignore.
 
-The server reports them, since its output may then differ from what the publisher intended. An unknown key counts as
-ignored, unless its value has no effect or the key cannot change the output.
+The output would then differ from what the publisher intended. So the server refuses such a sampling key, and reports
+such a tokenizer key. An unknown key counts too, unless its value has no effect.
 """
 
 import re
@@ -11,19 +11,26 @@ from typing import Any
 from dspark.models.files.gguf_container import GgufContainer
 
 _HARMLESS_KEYS = re.compile(
-    r"_.*|transformers_version|(bos|pad)_token_id|use_cache|cache_.*|.*compile.*|attn_implementation|output_.*"
-    r"|return_.*|renormalize_logits|trust_remote_code|.*assistant.*|target_lookbehind"
+    r"_.*|transformers_version|(bos|pad|unk|sep|cls|mask|decoder_start)_token_id|trust_remote_code"
+    # These change only how transformers computes the tokens, or what it returns beside them.
+    r"|use_cache|cache_.*|max_cache_len|.*compile.*|attn_implementation|low_memory|prefill_chunk_size"
+    r"|continuous_batching_config|output_.*|return_.*|renormalize_logits|remove_invalid_values"
+    r"|.*assistant.*|target_lookbehind|prompt_lookup_num_tokens|max_matching_ngram_size"
+    # This limits prompt and answer together, which in a server the context length does. vLLM ignores it too.
+    r"|max_length"
     # These only tune a sampler that another key switches on.
+    r"|length_penalty|early_stopping|num_beam_groups|diversity_penalty"
     r"|(general\.sampling\.)?(xtc_threshold|mirostat_tau|mirostat_eta)"
 )
+"""The keys of a generation config that choose no token."""
 _NEUTRAL_VALUES = {
-    **dict.fromkeys(("num_beams", "num_beam_groups", "num_return_sequences", "typical_p", "guidance_scale"), 1),
-    **dict.fromkeys(("length_penalty", "encoder_repetition_penalty", "tfs_z"), 1),
-    "max_length": 20,  # transformers writes its own default into the file
+    **dict.fromkeys(("num_beams", "num_return_sequences", "typical_p", "guidance_scale"), 1),
+    **dict.fromkeys(("encoder_repetition_penalty", "tfs_z"), 1),
+    "min_length": 1,  # it counts the prompt
     "seed": -1,
 }
-"""The values that have no effect, besides null, false, zero and an empty list."""
-_MODEL_LEVEL_KEYS = ("eos_token_id", "suppress_tokens")
+"""The values that switch a key off, besides null, false, zero and an empty list."""
+MODEL_LEVEL_KEYS = ("eos_token_id", "suppress_tokens")
 """The keys that dspark always reads from the target's own files, and never from `--generation-config`."""
 _SUPPORTED_TOKENIZER_KEYS = re.compile(
     r"tokenizer\.chat_templates?|tokenizer\.ggml\.(model|pre|tokens|token_type|scores|merges|suppress_tokens"
@@ -35,17 +42,19 @@ _SUPPORTED_TOKENIZER_KEYS = re.compile(
 _FIM_KEYS = re.compile(r"tokenizer\.ggml\.(fim_\w+|prefix|suffix|middle)_token_id")
 
 
-def of_sampling(config: Mapping[str, Any], obeyed: Container[str], target_config: Mapping[str, Any]) -> list[str]:
-    """Return the ignored keys of the generation config in use.
+def select_effective(config: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a generation config without its nulls and the keys that choose no token."""
+    return {key: value for key, value in config.items() if value is not None and not _HARMLESS_KEYS.fullmatch(key)}
 
-    `obeyed` names the defaults that dspark applies, and `target_config` is the target's own generation config.
-    """
-    return [
-        key
-        for key, value in config.items()
-        if value and value != _NEUTRAL_VALUES.get(key) and key not in obeyed and not _HARMLESS_KEYS.fullmatch(key)
-        if key not in _MODEL_LEVEL_KEYS or value != target_config.get(key)
-    ]
+
+def of_sampling(config: Mapping[str, Any], obeyed: Container[str]) -> list[str]:
+    """Return the keys of a generation config that would change an answer, and are not among the `obeyed` keys."""
+
+    def is_switched_on(key: str, value: object) -> bool:
+        is_token = key.endswith("_token_id")  # 0 is a token like any other
+        return is_token or (bool(value) and value != _NEUTRAL_VALUES.get(key))
+
+    return [key for key, value in select_effective(config).items() if key not in obeyed and is_switched_on(key, value)]
 
 
 def of_tokenizer(file: GgufContainer, *, by_llama_cpp: bool, has_fim_tokens: bool) -> list[str]:

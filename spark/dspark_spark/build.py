@@ -206,8 +206,8 @@ def build(pair: ModelPair, settings: SparkSettings) -> LoadedVerifier:
     model_engine = pair.engine
     options = pair.engine.options
     check_context(settings.engine.max_context, model_engine.description.max_context)
-    # This comes before the load, which ends by checking the files against this digest.
-    weights_digest = model_engine.source.weights_digest()
+    # This comes before the load, which ends by checking the files against the digest of the weights.
+    identity = pair.identify()
     prefix_files_digest = _digest_for_prefix_files(pair) if settings.model.prefix_cache_dir else ""
     parts = _open_weightless_parts(pair, settings, prefix_files_digest)
     tokenizer, drafter, lookup, answers, prefix_files, draft_source, watch = parts
@@ -244,8 +244,7 @@ def build(pair: ModelPair, settings: SparkSettings) -> LoadedVerifier:
     facts = load_target.facts
     facts |= {
         "target_identity": model_engine.source.identity(),
-        "weights_digest": weights_digest,
-        **pair.digest_other_files(),
+        **identity.as_facts(),
         "engine": model_engine.name,
         "kernels": model_engine.kernels,
         "torch": packages.torch_version(),

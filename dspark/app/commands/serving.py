@@ -130,7 +130,7 @@ def spark(
         remedy = "give the drafter's address (repeat it for several), or a --workers-file FILE"
         raise typer.BadParameter(remedy, param_hint="--worker")
     security = link_keys.link_security(link)
-    endpoint = endpoints.open_endpoint(http)
+    endpoint = replace(endpoints.open_endpoint(http), typed_target=model_options.target)
     endpoints.check_sampling_options(http.generation_config, http.override_generation_config)
 
     lenders = None

@@ -13,19 +13,12 @@ from typing import Any
 from dspark.app.diagnostics import load_table, pool_table
 from dspark.app.router import control
 from dspark.errors import UserError
+from dspark.models.identity import ModelIdentity, describe_difference
 from dspark.process.files import shared_files
 
 REPLICAS_FILE = "replicas.json"
-FACTS_FROM_FILES = {
-    "weights_digest": "weights",
-    "config_digest": "model configs",
-    "encoder_digest": "image encoders",
-    "template_digest": "chat templates",
-    "defaults_digest": "sampling defaults",
-}
-"""The facts that a replica reads from the model's files, each with its name in a warning."""
 _FACTS_FROM_MEMORY = {"max_context": "contexts", "kv_cache_dtype": "KV cache types"}
-"""The same for the facts that a replica chooses by its free memory."""
+"""The facts that a replica chooses by its free memory, each with its name in a warning."""
 
 
 def publish(folder: Path, urls: Sequence[str | None]) -> None:
@@ -57,14 +50,21 @@ def fetch_facts(url: str | None) -> dict[str, Any]:
 def is_healthy(facts: Mapping[str, Any]) -> bool:
     """Return whether the endpoint and all its replicas are healthy."""
     replicas = facts["replicas"]
-    are_alike = not find_differences(replicas, FACTS_FROM_FILES | _FACTS_FROM_MEMORY)
+    are_alike = not (_compare_models(replicas) or _compare_memory_facts(replicas))
     return are_alike and all(map(pool_table.is_healthy, [facts, *replicas]))
 
 
-def find_differences(replicas: Sequence[Mapping[str, Any]], titles: Mapping[str, str]) -> str:
-    """Return the `titles` of the facts in which these replicas differ, as one phrase, or an empty text."""
-    differing_facts = [name for name in titles if len({replica[name] for replica in replicas if name in replica}) > 1]
-    return " and ".join(titles[name] for name in differing_facts)
+def _compare_models(replicas: Sequence[Mapping[str, Any]]) -> str:
+    return describe_difference(*map(ModelIdentity.from_facts, replicas))
+
+
+def _compare_memory_facts(replicas: Sequence[Mapping[str, Any]]) -> str:
+    """Return the titles of the `_FACTS_FROM_MEMORY` in which the replicas differ, as one phrase, or an empty text."""
+    return " and ".join(
+        title
+        for name, title in _FACTS_FROM_MEMORY.items()
+        if len({replica[name] for replica in replicas if name in replica}) > 1
+    )
 
 
 def render(facts: Mapping[str, Any]) -> str:
@@ -74,11 +74,11 @@ def render(facts: Mapping[str, Any]) -> str:
     heading = f"endpoint: {facts['url']} ({ready_count} of {len(replicas)} replicas are ready)"
     if not facts["ready"]:
         heading += "\nthe endpoint takes no requests now"
-    if memory_facts := find_differences(replicas, _FACTS_FROM_MEMORY):
+    if memory_facts := _compare_memory_facts(replicas):
         heading += (
             f"\nwarning: the replicas have different {memory_facts}: restart with --max-context and --kv-cache-dtype"
         )
-    if file_facts := find_differences(replicas, FACTS_FROM_FILES):
+    if file_facts := _compare_models(replicas):
         heading += (
             f"\nwarning: the replicas have different {file_facts}, since the model's files have changed: restart it"
         )

@@ -3,6 +3,5 @@
 A supervisor drives an agent on each host. The *launch backends* (local, ssh, Slurm and Ray) differ only in how an agent
 is reached. Kubernetes and systemd supervise by themselves, and get the same command lines as manifests and units.
 
-A *router backend* is something else: a replica to which the router sends requests. Its `backend_id` is called `seat` in
-`dspark status --json` and on the router's control socket.
+A *router backend* is something else: a replica to which the router sends requests.
 """

@@ -8,8 +8,9 @@ Invariants:
   replacement. If no replica is serving, any replica gets requests, so the check never takes the service down.
 - A serving replica keeps getting requests. Operators rotate keys host by host, so a difference that arises later is
   only reported.
-- A difference in context length, KV cache, chat template or sampling defaults never keeps a new replica out, because a
-  cluster file may ask for it. It only holds back a replica that has changed across an automatic restart.
+- Replicas of one `target` have one `ModelIdentity`, except for the parts that the file gives their groups differently.
+- A difference in context length or KV cache never keeps a new replica out, because each host chooses these by its
+  memory. It only holds back a replica that has changed across an automatic restart.
 - What a replica does not report is not compared. vLLM reports only its model names.
 - No message reveals anything about API keys, except which replicas have the same keys. The launcher sees only a short
   salted fingerprint of them, which depends neither on their order nor on whether they are hashed.
@@ -23,28 +24,15 @@ from typing import Any
 from dspark.app.launcher.cluster import SPARK, ClusterSpec
 from dspark.app.launcher.offers import RouterOffer
 from dspark.app.launcher.probes import UNREADABLE_KEYS
-from dspark.app.serving.common_kv import CONFIG_FACT, DEFAULTS_FACT, ENCODER_FACT, TEMPLATE_FACT, WEIGHTS_FACT
+from dspark.models import identity
+from dspark.models.identity import IdentityPart, ModelIdentity
 from dspark.process.output.streams import escape_line
 
 OptionValues = Mapping[str, tuple[str, ...]]
 
-_STREAM_FACTS = (WEIGHTS_FACT, "engine", "dtype", "quantization", "kv_cache_dtype", TEMPLATE_FACT, DEFAULTS_FACT)
-"""The fields of /ready that must be equal for a stream to continue on another replica."""
+_STREAM_FACTS = ("engine", "dtype", "quantization", "kv_cache_dtype")
+"""The fields of /ready that must be equal, besides the identity, for a stream to continue on another replica."""
 _CACHE_TYPE_OPTIONS = ("--cache-type-k", "--cache-type-v")
-_SAMPLING_OPTIONS = (
-    "--generation-config",
-    "--override-generation-config",
-    "--temperature",
-    "--top-p",
-    "--top-k",
-    "--min-p",
-    "--presence-penalty",
-    "--frequency-penalty",
-    "--repetition-penalty",
-    "--repeat-penalty",
-    "--max-tokens",
-    "--reasoning-budget",
-)
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,10 +46,13 @@ class ReplicaProfile:
     replica: str
     offer: RouterOffer
     names: tuple[str, ...] | None
-    weights_digest: str | None
     keys_fingerprint: str | None
     options: OptionValues
     facts: Mapping[str, Any]
+
+    @property
+    def identity(self) -> ModelIdentity:
+        return ModelIdentity.from_facts(self.facts)
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,6 +68,7 @@ class _ConsistencyCheck:
     subject: Callable[[ReplicaProfile], object] = lambda profile: profile.offer.target  # with `flags`, the setting
     is_secret: bool = False
     flags: tuple[str, ...] = ()
+    is_chosen_by_memory: bool = False
 
     def setting(self, profile: ReplicaProfile) -> object:
         return self.subject(profile), tuple(profile.options.get(flag) for flag in self.flags)
@@ -92,6 +84,15 @@ def _describe_kv_cache(profile: ReplicaProfile) -> str | None:
     return " and ".join(given_types) or profile.facts.get("kv_cache_dtype")
 
 
+def _make_identity_check(part: IdentityPart) -> _ConsistencyCheck:
+    return _ConsistencyCheck(
+        part.title,
+        flags=part.flags,
+        value=lambda profile: (profile.identity.get(part) or "")[-12:],
+        remedy=f"give all hosts the same {part.files}, and then `dspark restart` each group",
+    )
+
+
 _CHECKS = (
     _ConsistencyCheck(
         "model names",
@@ -99,22 +100,7 @@ _CHECKS = (
         value=lambda profile: escape_line(" ".join(sorted(profile.names or ()))),
         remedy="give them the same `served_model_name`, and run `dspark apply`",
     ),
-    _ConsistencyCheck(
-        "weights",
-        value=lambda profile: profile.weights_digest and profile.weights_digest[-12:],
-        remedy="give all hosts the same files, and then `dspark restart` each group",
-    ),
-    _ConsistencyCheck(
-        "model configs",
-        value=lambda profile: profile.facts.get(CONFIG_FACT),
-        remedy="give all hosts the same config.json, and then `dspark restart` each group",
-    ),
-    _ConsistencyCheck(
-        "image encoders",
-        subject=lambda profile: (profile.offer.target, profile.options.get("--mmproj")),
-        value=lambda profile: profile.facts.get(ENCODER_FACT),
-        remedy="give all hosts the same mmproj file, and then `dspark restart` each group",
-    ),
+    *map(_make_identity_check, identity.PARTS),
     _ConsistencyCheck(
         "API keys",
         subject=lambda profile: profile.offer.key_file,
@@ -125,26 +111,16 @@ _CHECKS = (
     _ConsistencyCheck(
         "contexts",
         flags=("--max-context",),
+        is_chosen_by_memory=True,
         value=_describe_context,
         remedy="run `dspark apply`, with a `max_context` that fits all hosts at the top of the file",
     ),
     _ConsistencyCheck(
         "KV cache types",
         flags=("--kv-cache-dtype", *_CACHE_TYPE_OPTIONS),
+        is_chosen_by_memory=True,
         value=_describe_kv_cache,
         remedy="run `dspark apply`, with one `kv_cache_dtype` at the top of the file",
-    ),
-    _ConsistencyCheck(
-        "chat templates",
-        flags=("--chat-template-file", "--default-chat-template-kwargs"),
-        value=lambda profile: profile.facts.get(TEMPLATE_FACT),
-        remedy="give all hosts the same template, and then `dspark restart` each group",
-    ),
-    _ConsistencyCheck(
-        "sampling defaults",
-        flags=_SAMPLING_OPTIONS,
-        value=lambda profile: profile.facts.get(DEFAULTS_FACT),
-        remedy="give all hosts the same generation_config.json, and then `dspark restart` each group",
     ),
 )
 
@@ -161,7 +137,7 @@ def find_objection(
     """
     for check in _CHECKS:
         value = check.value(newcomer)
-        if check.flags and (earlier_profile is None or check.value(earlier_profile) in (value, None)):
+        if check.is_chosen_by_memory and (earlier_profile is None or check.value(earlier_profile) in (value, None)):
             continue
         peers = [peer for peer in serving if check.setting(peer) == check.setting(newcomer) and check.value(peer)]
         if value and peers and value not in map(check.value, peers):
@@ -171,7 +147,7 @@ def find_objection(
 
 def can_continue_streams(old: ReplicaProfile, new: ReplicaProfile) -> bool:
     """Return whether `new` can take over all streams of `old`, judging by the facts that both report."""
-    if not old.weights_digest or not new.weights_digest:
+    if not (old.identity and new.identity) or identity.describe_difference(old.identity, new.identity):
         return False
     shared_facts = [name for name in _STREAM_FACTS if name in old.facts and name in new.facts]
     has_context = new.facts.get("max_context", 0) >= old.facts.get("max_context", 0)

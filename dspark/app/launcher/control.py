@@ -103,8 +103,8 @@ class ClusterControl:
         are_replicas_healthy = all(
             replica["state"] == "running" and pool_table.is_healthy(replica["engine"]) for replica in replicas
         )
-        # A router's `seats` are its backends. A replica's `objection` says why it is inconsistent with the others.
-        are_routed = all(backend["is_up"] for replica in replicas for backend in replica.get("seats", ()))
+        # A replica's `objection` says why it is inconsistent with the others.
+        are_routed = all(backend["is_up"] for replica in replicas for backend in replica.get("backends", ()))
         are_consistent = not record.get("differences") and not any(replica.get("objection") for replica in replicas)
         is_healthy = record["state"] == "running" and are_replicas_healthy and are_routed and are_consistent
         return record | {"healthy": is_healthy}
@@ -305,14 +305,14 @@ def _describe_changes(status: dict[str, Any]) -> list[str]:
 
 
 def _load_table(replicas: dict[str, dict[str, Any]]) -> str:
-    """Return the table of the replicas' loads. In the JSON, `seats` lists backends and `seat` is a backend id."""
+    """Return the table of the replicas' loads."""
     backends: dict[int, dict[str, Any]] = {}
-    for backend in (backend for router in replicas.values() for backend in router.get("seats", ())):
-        total = backends.setdefault(backend["seat"], {"is_up": True, "open_requests": 0})
+    for backend in (backend for router in replicas.values() for backend in router.get("backends", ())):
+        total = backends.setdefault(backend["backend_id"], {"is_up": True, "open_requests": 0})
         total["is_up"] = total["is_up"] and backend["is_up"]
         total["open_requests"] += backend["open_requests"]
     table = load_table.render(
-        load_table.ReplicaLoad(name, replica["engine"].get("load"), backends.get(replica.get("seat", -1)))
+        load_table.ReplicaLoad(name, replica["engine"].get("load"), backends.get(replica.get("backend_id", -1)))
         for name, replica in replicas.items()
     )
     waiting_requests = sum(router.get("waiting_requests", 0) for router in replicas.values())

@@ -49,8 +49,7 @@ from dspark.models.engines.engine import ModelEngineOptions
 from dspark.models.engines.footprint import Footprint
 from dspark.models.engines.shares import check_ranks
 from dspark.models.files.target_source import TargetSource
-from dspark.models.files.weight_digests import digest_weights
-from dspark.models.files.weight_files import has_drafter, text_weight_files, weight_files
+from dspark.models.files.weight_files import has_drafter, weight_files
 from dspark.process.access.api_keys import read_api_keys
 from dspark.process.files.user_folders import expand_home
 from dspark.process.hardware import nvidia
@@ -59,9 +58,10 @@ from dspark.startup import admission, memory, steps
 from dspark.startup.drafter_choice import default_drafter
 from dspark.startup.memory_use import MemoryAmount
 from dspark.startup.speculative import SHIPPED
+from dspark.targets.identification import add_published_defaults, identify_files
 from dspark.targets.identity import tokenizer_hash
 from dspark.targets.outline import DirectoryOutline, TargetOutline, open_outline, weights_identity
-from dspark.targets.source import locate
+from dspark.targets.source import DirectorySource, locate
 from dspark_proto.transports import memlock
 from dspark_proto.transports.security import read_private, read_secret
 
@@ -179,7 +179,10 @@ def _check_rpc_support() -> Facts:
 
 def _check_service_files(questions: Facts) -> Facts:
     """Check a service's key files and generation config. Raises UserError."""
-    check_key_files(questions["keys"])
+    keys = dict(questions["keys"])
+    if questions["kind"] == WORKER:
+        keys.pop("--api-key-file", None)  # `_inspect_metrics_keys` only warns
+    check_key_files(keys)
     if generation := questions.get("generation"):
         check_generation_config(generation["config"], questions["target"], Path(), generation["override"])
     return {}
@@ -255,7 +258,7 @@ def _inspect_target(
         if kind == VLLM and isinstance(outline, DirectoryOutline):
             with suppress(UserError):  # vLLM has yet to download them
                 facts["gpu_bytes"] = _bytes_on_gpu(outline.files.directory)
-                facts["weights_digest"] = digest_weights(text_weight_files(outline.files.directory))
+                facts["model_identity"] = _identify(DirectorySource(name, outline.files.directory))
         return facts
     located = locate(name, digests_whole_files)
     options = _read_engine_options(requirements)
@@ -269,11 +272,15 @@ def _inspect_target(
     weight_bytes = _weight_bytes(lambda options: register.choose(source, options).footprint(), requirements)
     return {
         "digest": source.identity(),
-        "weights_digest": source.weights_digest(),
+        "model_identity": _identify(source),
         "name": source.name,
         **weight_bytes,
         **_sharding_error(source, ranks // options.pipeline_stages, "ranks"),
     }
+
+
+def _identify(source: TargetSource) -> str:
+    return str(add_published_defaults(identify_files(source), source))
 
 
 def _read_engine_options(requirements: Facts | None) -> ModelEngineOptions:
@@ -396,6 +403,8 @@ def _inspect_checkpoint(name: str, questions: Facts) -> tuple[DrafterSpec, Facts
 def _inspect_key_file(flag: str, name: str, salt: str, kind: str) -> Facts:
     """Check the key file that `flag` names, and return any digest or warning. Raises UserError."""
     path = expand_home(name)
+    if flag == "--api-key-file" and kind == WORKER:
+        return _inspect_metrics_keys(path)
     if not path.is_file():
         raise UserError(NO_SUCH_FILE)
     if flag == "--secret-file":
@@ -405,8 +414,15 @@ def _inspect_key_file(flag: str, name: str, salt: str, kind: str) -> Facts:
         return {"warning": "it has only hashes, so no first token can be asked for"}
     if flag in PRIVATE_FILES:
         read_private(path)
-    if flag == "--api-key-file" and kind == VLLM and len(read_api_keys(path)) > 1:
-        return {"warning": "vLLM gets only its first key"}
+    return {}
+
+
+def _inspect_metrics_keys(path: Path) -> Facts:
+    """Check a worker's API keys. They guard only its metrics, so it starts without them, and hashes are enough."""
+    try:
+        read_api_keys(path)
+    except UserError as error:
+        return {"warning": f"its workers may answer only /health and /ready: {error}"}
     return {}
 
 

@@ -24,13 +24,15 @@ from dspark.app.launcher.resources import FAIL, OK, WARN
 from dspark.app.launcher.role_commands import ClusterLayout, HostSite
 from dspark.app.launcher.start_checks import ModelRequirements
 from dspark.errors import UserError
+from dspark.models.identity import DEFAULTS, TEMPLATE, ModelIdentity, describe_difference
 from dspark.process.hardware import nvidia
 from dspark.process.output.streams import escape_line
 from dspark.process.output.tables import as_columns
 
 CLOCK_WARN_S = 1.0
 CLOCK_FAIL_S = 60.0
-_FULL_DIGEST_TITLE = "the digest of all bytes of target"
+_PART_BY_REPLACING_OPTION = {"--chat-template-file": TEMPLATE, "--generation-config": DEFAULTS}
+"""The options with which a service does not use a part of its model's own files."""
 _COPY_REMEDY = "copy one over the other"
 
 
@@ -48,6 +50,14 @@ class _FactsByHost(dict[str, dict[str, Any]]):
 
     def of_target(self, service: ServiceSpec, host: str) -> dict[str, Any]:
         return dict(self.of_service(service, host).get("target", {}))
+
+    def identify_model(self, service: ServiceSpec, host: str) -> ModelIdentity:
+        """Return the identity of the files that a service uses on a host. A worker's is empty: it has only a part."""
+        identity = ModelIdentity.parse(self.of_target(service, host).get("model_identity", ""))
+        unused_parts = [
+            part for flag, part in _PART_BY_REPLACING_OPTION.items() if service.option(flag) not in (None, "auto")
+        ]
+        return identity.replacing(dict.fromkeys(unused_parts))
 
     def of_drafters(self, group: ReplicaSpec) -> dict[str, dict[str, Any]]:
         return dict(self.of_service(group.service, group.ranks[0]).get("drafters", {}))
@@ -247,7 +257,8 @@ class Preflight:
 
     def _compare_replicas(self, replicas: list[ReplicaSpec], verdict: str) -> None:
         names = []
-        digests: dict[tuple[str, object], list[tuple[str, str]]] = {}
+        identities: dict[str, list[tuple[str, ModelIdentity]]] = {}
+        digests: dict[tuple[str, bool], list[tuple[str, str]]] = {}
         for replica in replicas:
             host = replica.ranks[0]
             if found_offer := self.find_offer(replica):
@@ -255,14 +266,14 @@ class Preflight:
             facts = self._facts.of_target(replica.service, host)
             offer = offers.RouterOffer.of(self._cluster, replica)
             model = replica.service.original_target or offer.target
-            if "weights_digest" in facts:
-                digests.setdefault((_FULL_DIGEST_TITLE, model), []).append((host, facts["weights_digest"][-12:]))
+            identities.setdefault(model, []).append((host, self._facts.identify_model(replica.service, host)))
             if "digest" in facts:  # the only digest if vLLM has yet to download its weights
-                key = ("the digest of target", (model, offer.digests_whole_files))
-                digests.setdefault(key, []).append((host, facts["digest"][-12:]))
+                digests.setdefault((model, offer.digests_whole_files), []).append((host, facts["digest"][-12:]))
         self._require_equal("router", "the model's name", names, "give the groups one `served_model_name`", verdict)
-        for (what, _), host_digests in digests.items():
-            self._require_equal("weights", what, host_digests, _COPY_REMEDY, verdict)
+        for host_identities in identities.values():
+            self._require_one_model(host_identities, verdict)
+        for host_digests in digests.values():
+            self._require_equal("weights", "the digest of target", host_digests, _COPY_REMEDY, verdict)
         routers = self._cluster.router.replicas if self._cluster.router and verdict == WARN else []
         hosts = list(dict.fromkeys(replica.ranks[0] for replica in (*replicas, *routers)))
         known_hosts = [host for host in hosts if host in self._key_fingerprints]
@@ -304,11 +315,13 @@ class Preflight:
     def _compare_linked_services(self, services: list[ServiceSpec]) -> None:
         """Check that services that talk to each other have the same files."""
         files: dict[tuple[str, str], list[tuple[str, str, dict[str, Any]]]] = {}
+        identities = []
         for service, host in ((service, host) for service in services for host in self._cluster.hosts):
             if service_facts := self._facts.of_service(service, host):
                 if service.kind != LENDER:
                     target = self._cluster.drafted_target(service, host)
                     files.setdefault(("weights", "target"), []).append((host, target, service_facts["target"]))
+                    identities.append((host, self._facts.identify_model(service, host)))
                 for path, facts in service_facts["drafters"].items():
                     files.setdefault(("weights", path), []).append((host, path, facts))
                 for flag, facts in service_facts["keys"].items():
@@ -325,13 +338,21 @@ class Preflight:
                     self._add_row(host, check, f"{file_title}: {facts['warning']}", WARN)
                 else:
                     self._add_row(host, check, f"{file_title} {facts['digest'][-12:]}" if path else file_title)
-            self._compare_digests(check, file_title, [(host, facts) for host, _, facts in copies])
+            host_digests = [(host, facts["digest"][-12:]) for host, _, facts in copies if "digest" in facts]
+            self._require_equal(check, f"the digest of {file_title}", host_digests, _COPY_REMEDY)
+        self._require_one_model(identities)
 
-    def _compare_digests(self, check: str, what: str, copies: list[tuple[str, dict[str, Any]]]) -> None:
-        """Compare the hosts' copies. Only verifiers have a digest of all bytes, since a worker has only a part."""
-        for field, title in (("digest", f"the digest of {what}"), ("weights_digest", _FULL_DIGEST_TITLE)):
-            host_digests = [(host, facts[field][-12:]) for host, facts in copies if field in facts]
-            self._require_equal(check, title, host_digests, _COPY_REMEDY)
+    def _require_one_model(self, host_identities: list[tuple[str, ModelIdentity]], verdict: str = FAIL) -> None:
+        """Add a row for each host whose model differs from that of an earlier host which has no such row."""
+        alike: list[tuple[str, ModelIdentity]] = []
+        for host, identity in host_identities:
+            for earlier_host, earlier_identity in alike:
+                if parts := describe_difference(identity, earlier_identity):
+                    text = f"the {parts} of target differ from those on {earlier_host}: {_COPY_REMEDY}"
+                    self._add_row(host, "weights", text, verdict)
+                    break
+            else:
+                alike.append((host, identity))
 
     def _require_equal(
         self, check: str, what: str, host_values: list[tuple[str, Any]], remedy: str, verdict: str = FAIL

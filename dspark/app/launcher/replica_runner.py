@@ -21,8 +21,9 @@ from dspark.app.launcher.host_link import HostLink, RoleProcess
 from dspark.app.launcher.offers import RouterOffer
 from dspark.app.launcher.role_commands import ClusterLayout, RoleCommand
 from dspark.app.launcher.state import POLL_S, ClusterFolder
-from dspark.app.serving.common_kv import WEIGHTS_FACT, ReplicaKvAdvice
+from dspark.app.serving.common_kv import ReplicaKvAdvice
 from dspark.errors import GroupBrokenError, UserError
+from dspark.models.identity import ModelIdentity, describe_difference
 from dspark.process.access import secret_files
 from dspark.process.children.restart import FailureHistory, RestartPolicy
 from dspark_spark.requests import router_protocol
@@ -143,11 +144,8 @@ class ReplicaRunner:
     def profile(self) -> ReplicaProfile:
         """What the `consistency` check compares of this replica."""
         offer = RouterOffer.of(self.layout.cluster, self.replica)
-        weights_digest = self.engine.get(WEIGHTS_FACT)
         options = self.replica.service.options
-        return ReplicaProfile(
-            self.name, offer, self._model_names, weights_digest, self._keys_fingerprint, options, self.engine
-        )
+        return ReplicaProfile(self.name, offer, self._model_names, self._keys_fingerprint, options, self.engine)
 
     async def read_keys(self) -> None:
         """Renew the fingerprint of a group's API keys, whose file may change at any time."""
@@ -175,7 +173,7 @@ class ReplicaRunner:
             "address": self.address,
             "url": self.layout.url(self.replica),
             "engine": {} if is_unknown else self.engine,
-            "seat": self.backend_id,
+            "backend_id": self.backend_id,
             "objection": self.objection,
             "roles": {role: {"host": host, "pid": pids.get(role)} for role, host in self.roles.items()},
         }
@@ -346,15 +344,16 @@ class ReplicaRunner:
     async def _keep_running(self, *, is_down: bool = False) -> None:
         say = self._shared.say
         failures = FailureHistory()
-        weights_digest = None
+        earlier_identity = ModelIdentity()
         while True:
             try:
                 if is_down:
                     await self._attempt()
                     admit(self._shared, self)
-                if weights_digest not in (None, self.engine.get(WEIGHTS_FACT)):
-                    say(f"warning: {self.name} has loaded other weights than before, since their files have changed")
-                weights_digest = self.engine.get(WEIGHTS_FACT)
+                identity = ModelIdentity.from_facts(self.engine)
+                if parts := describe_difference(earlier_identity, identity):
+                    say(f"warning: {self.name} has loaded other {parts} than before, since their files have changed")
+                earlier_identity = identity
                 await self._while_alive(self._watch())
             except UserError as error:
                 self.state = "restarting"

@@ -1,6 +1,6 @@
 """Keeps a router running with an up-to-date list of backends, and replaces it without an outage.
 
-A *backend* is a replica of a *group*, which is a service of model servers. JSON calls a backend's id its `seat`.
+A *backend* is a replica of a *group*, which is a service of model servers.
 The router's control socket is in its `folder`. The launcher reaches it through its agent on that host (`link`).
 A *layout* is the cluster file with the addresses and ports filled in.
 """
@@ -51,7 +51,7 @@ class RouterBackends:
         async with self.updating:  # or an outdated list could arrive last
             with suppress(UserError):
                 answer = await self._link.call("route", folder=self._folder, replicas=list(self.wanted.items()))
-                self.statuses = {status["seat"]: status for status in answer["seats"]}
+                self.statuses = {status["backend_id"]: status for status in answer["backends"]}
                 self.waiting_requests = answer["waiting_requests"]
                 return True
         return False
@@ -147,7 +147,7 @@ class RouterRunner(ReplicaRunner):
     def record(self) -> dict[str, object]:
         statuses = list(self.backends.statuses.values()) if self.is_serving else []
         waiting_requests = self.backends.waiting_requests if statuses else 0
-        return super().record() | {"seats": statuses, "waiting_requests": waiting_requests}
+        return super().record() | {"backends": statuses, "waiting_requests": waiting_requests}
 
     async def wait_until_used(self, group: ReplicaRunner) -> None:
         """Return when the router sends requests to the replica `group`, and finds it healthy. Raises UserError."""

@@ -87,7 +87,7 @@ class ServerStartup:
             request.context.call_on_close(head_start.cancel)
         request.context.with_resource(kept_files.keeping())
         security = link_keys.link_security(options.link)
-        self.endpoint = endpoints.open_endpoint(http, transport=transport)
+        self.endpoint = replace(endpoints.open_endpoint(http, transport=transport), typed_target=self.model.target)
         self._join_port = request.context.with_resource(ExitStack())
         self._paired_machines = _listen_for_paired_machines(request, self._join_port) if lets_machines_join else None
         if self._paired_machines:

@@ -39,18 +39,18 @@ _MAX_LISTENERS = 16
 
 
 class BackendStatus(TypedDict):
-    """What the router knows of a replica (a *backend*). It is sent as JSON, where `seat` is the backend id."""
+    """What the router knows of a replica (a *backend*)."""
 
-    seat: int
+    backend_id: int
     is_up: bool
     """Whether it gets new requests, and has passed its latest health check."""
     open_requests: int
 
 
 class RouterStatus(TypedDict):
-    """A router's load. `seats` lists its backends, including a withdrawn replica while that has open requests."""
+    """A router's load. `backends` includes a withdrawn replica while that has open requests."""
 
-    seats: list[BackendStatus]
+    backends: list[BackendStatus]
     waiting_requests: int
 
 

@@ -21,6 +21,7 @@ from dspark.app.router.model_vote import ServedModel
 from dspark.app.router.replica_link import ReplicaLink, UnreachableError
 from dspark.app.router.scheduler import LoadReport, ReplicaState, RouterScheduler, RoutingTicket
 from dspark.app.router.stream_journal import JournalBudget
+from dspark.models.identity import ModelIdentity
 from dspark_proto.transports.secret_keys import tls_context
 from dspark_spark.requests import router_protocol
 
@@ -48,26 +49,21 @@ class RouterTiming:
     """The interval between the SSE comments that a client gets while its stream has no replica."""
 
 
-class _EngineFacts(msgspec.Struct):
-    load: LoadReport = LoadReport()
-    weights_digest: str | None = None
-    config_digest: str | None = None
-    encoder_digest: str | None = None
-
-
 class _ReadyAnswer(msgspec.Struct):
-    """The fields of a replica's /ready. `cluster_target` is set only if the router must compare its weights."""
+    """The fields of a replica's /ready. `cluster_target` is set only if the router must compare its model."""
 
-    engine: _EngineFacts
+    engine: dict[str, object]
     cluster_target: str | None = None  # the model's name or path in the cluster file
+    identity_options: dict[str, str] = {}
     started: int = 0  # in Unix seconds
 
     def as_report(self) -> LoadReport:
-        facts = self.engine
+        """Return the load and the model. Raises msgspec.DecodeError."""
+        load = msgspec.convert(self.engine.get("load", {}), LoadReport)
         if self.cluster_target is None:
-            return facts.load
-        digests = (facts.weights_digest, facts.config_digest)
-        return replace(facts.load, model=ServedModel(self.cluster_target, digests, self.started, facts.encoder_digest))
+            return load
+        identity = ModelIdentity.from_facts(self.engine)
+        return replace(load, model=ServedModel(self.cluster_target, identity, self.started, self.identity_options))
 
 
 class ReplicaFleet:
@@ -111,15 +107,15 @@ class ReplicaFleet:
         return {replica.backend_id: self._links[replica.url] for replica in up_replicas}
 
     def describe(self) -> RouterStatus:
-        """Return each backend's state and open requests, and the queue's length. The JSON calls backends `seats`."""
+        """Return each backend's state and open requests, and the queue's length."""
         backends: dict[int, BackendStatus] = {}
         for replica in self.scheduler.replicas.values():  # a draining replica and its replacement may share an id
-            empty_status = BackendStatus(seat=replica.backend_id, is_up=False, open_requests=0)
+            empty_status = BackendStatus(backend_id=replica.backend_id, is_up=False, open_requests=0)
             status = backends.setdefault(replica.backend_id, empty_status)
             status["is_up"] |= replica.is_up
             status["open_requests"] += replica.open_requests
         sorted_backends = [backends[backend_id] for backend_id in sorted(backends)]
-        return RouterStatus(seats=sorted_backends, waiting_requests=len(self.scheduler.queue))
+        return RouterStatus(backends=sorted_backends, waiting_requests=len(self.scheduler.queue))
 
     def submit(self, ticket: RoutingTicket) -> asyncio.Future[ReplicaLink]:
         """Queue a ticket, and return a future of the link to its replica. The caller must call `release` later."""
@@ -161,8 +157,8 @@ class ReplicaFleet:
                 if is_frozen and self.scheduler.has_candidate(RoutingTicket(excluded_urls=frozenset({replica.url}))):
                     link.abort_unanswered()  # so that the unanswered requests are resent to another replica
             self.scheduler.record_report(replica, report)
-            if replica.is_outvoted:  # its weights differ from those of the majority of the replicas
-                problem = "its model's files differ from the other replicas': give it the same files, and restart it"
+            if part := replica.outvoted_part:
+                problem = f"its {part.title} differ from the other replicas': restart it with their {part.files}"
             if problem != logged_problem:
                 state = f"gets no requests: {problem}" if problem else "gets requests again"
                 logger.info("replica %d at %s %s", replica.backend_id, replica.url, state)

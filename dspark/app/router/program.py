@@ -133,12 +133,13 @@ async def _serve(args: argparse.Namespace, secret: str) -> None:
     loop = asyncio.get_running_loop()
     fleet = ReplicaFleet(secret, moves_streams=args.moves_streams)
     listeners, metrics_listeners = _open_ports(args, fleet)
-    server = _make_server(args, fleet, _read_settings(args, listeners))
+    settings = _read_settings(args, listeners)
+    server = _make_server(args, fleet, settings)
     fleet.set_replicas((int(backend_id), url) for backend_id, url in (word.split("=", 1) for word in args.replica))
     await asyncio.wait([asyncio.create_task(fleet.wait_for_reports())], timeout=FIRST_REPORTS_TIMEOUT_S)
 
     with ExitStack() as until_signal, event_loop_watch.exiting_if_hung(), garbage.freeze_existing_objects():
-        metrics_app = routes.build_metrics_app(fleet, Path(args.folder))
+        metrics_app = routes.build_metrics_app(fleet, Path(args.folder), settings)
         metrics_server = EndpointServer(metrics_app, args.host, args.metrics_port, limits=_METRICS_LIMITS)
         for listener in metrics_listeners:
             until_signal.callback((await loop.create_server(metrics_server.make_connection, sock=listener)).close)

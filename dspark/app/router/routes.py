@@ -27,7 +27,7 @@ from dspark.app.router.tickets import read_ticket
 from dspark_spark.http.admission import DECISION_PATHS, GENERATING_PATHS, RERANK_PATHS
 from dspark_spark.http.app import guarded_app
 from dspark_spark.http.body import MediaHandling, read_body, read_json
-from dspark_spark.http.middleware import REQUEST_ID_HEADER, access_record
+from dspark_spark.http.middleware import REQUEST_ID_HEADER, access_record, guard_metrics_port
 from dspark_spark.http.missing_routes import OLLAMA_PREFIX, answer_missing_route
 from dspark_spark.http.settings import EndpointSettings
 from dspark_spark.monitoring.metrics import CONTENT_TYPE
@@ -59,8 +59,8 @@ def build_app(fleet: ReplicaFleet, settings: EndpointSettings) -> ASGIApp:
     return count_answers
 
 
-def build_metrics_app(fleet: ReplicaFleet, folder: Path) -> ASGIApp:
-    """Return the application of the `metrics_port`, which needs no key."""
+def build_metrics_app(fleet: ReplicaFleet, folder: Path, settings: EndpointSettings) -> ASGIApp:
+    """Return the application of the `metrics_port`, which takes the endpoint's API keys."""
 
     async def render(request: Request) -> Response:
         return Response(fleet.metrics.render(), headers={"content-type": CONTENT_TYPE})
@@ -71,7 +71,8 @@ def build_metrics_app(fleet: ReplicaFleet, folder: Path) -> ASGIApp:
         except OSError:  # Prometheus keeps its last list after an error
             return Response("no launcher has listed the cluster's roles for this router\n", 503)
 
-    return Starlette(routes=[Route("/metrics", render), Route("/metrics/targets", list_targets)])
+    app = Starlette(routes=[Route("/metrics", render), Route("/metrics/targets", list_targets)])
+    return guard_metrics_port(app, settings)
 
 
 class _RouterRoutes:

@@ -18,6 +18,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 
 from dspark.app.router.model_vote import ServedModel, find_outvoted
+from dspark.models.identity import IdentityPart
 
 MAX_WAIT_S = 240.0
 """The wait after which a request enters a replica's own queue. Only a replica can send heartbeat events, and the idle
@@ -76,13 +77,13 @@ class ReplicaState:
 
     url: str
     backend_id: int
-    """The replica's number in metrics and logs. `dspark status --json` calls it `seat`."""
+    """The replica's number in metrics, logs and `dspark status --json`."""
     is_listed: bool = True
     """Whether it gets new requests. A withdrawn replica only finishes its open requests."""
     report: LoadReport | None = None
     """The latest report, or None while it is down."""
-    is_outvoted: bool = False
-    """Whether its weights differ from the majority's among its target's replicas."""
+    outvoted_part: IdentityPart | None = None
+    """The part of its model that differs from the majority's among its target's replicas, if any does."""
     open_requests: int = 0
     slots_by_priority: Counter[int] = field(default_factory=Counter)
     """The slots that this router has given out."""
@@ -95,7 +96,7 @@ class ReplicaState:
 
     @property
     def is_up(self) -> bool:
-        return self.is_listed and self.report is not None and not self.is_outvoted
+        return self.is_listed and self.report is not None and self.outvoted_part is None
 
     def count_used_slots(self, priority: float = math.inf) -> int:
         """Return the slots that a request of this priority cannot take."""
@@ -190,9 +191,9 @@ class RouterScheduler:
     def _compare_models(self) -> None:
         reports = {url: replica.report for url, replica in self.replicas.items()}
         models = {url: report.model for url, report in reports.items() if report and report.model}
-        outvoted_urls = find_outvoted(models)
+        part_by_url = find_outvoted(models)
         for url, replica in self.replicas.items():
-            replica.is_outvoted = url in outvoted_urls
+            replica.outvoted_part = part_by_url.get(url)
 
     def _forget_if_drained(self, replica: ReplicaState) -> None:
         if not (replica.is_listed or replica.open_requests):

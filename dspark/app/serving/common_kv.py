@@ -25,6 +25,7 @@ import msgspec
 
 from dspark.app.console import say
 from dspark.errors import UserError
+from dspark.models.identity import WEIGHTS
 from dspark.process import http_client
 from dspark.startup.request import AUTO, given_or
 from dspark.startup.settings import ModelOptions
@@ -37,12 +38,6 @@ if TYPE_CHECKING:
 
 VARIABLE = "DSPARK_COMMON_KV_CACHE"
 """The environment variable that carries the advice, as JSON."""
-WEIGHTS_FACT = "weights_digest"
-"""This and the next four constants are keys in the facts. Their values are digests, on which replicas must agree."""
-CONFIG_FACT = "config_digest"
-ENCODER_FACT = "encoder_digest"
-TEMPLATE_FACT = "template_digest"
-DEFAULTS_FACT = "defaults_digest"
 PEER_TIMEOUT_S = 2.0
 MAX_PEER_URLS = 8
 """This bounds the delay of a start while the other hosts are down."""
@@ -102,7 +97,7 @@ class ReplicaKvAdvice:
         if common_settings is None:  # all replicas may be restarting, each with its previous settings
             return cls(KvSettings.of(earlier))
         had_same_settings = common_settings == KvSettings.of(earlier)
-        return cls(common_settings, binding_for=earlier.get(WEIGHTS_FACT) if had_same_settings else None)
+        return cls(common_settings, binding_for=earlier.get(WEIGHTS.fact) if had_same_settings else None)
 
     @classmethod
     def read(cls, environment: Mapping[str, str] = os.environ) -> ReplicaKvAdvice:
@@ -161,7 +156,7 @@ def _ask_peers(urls: Iterable[str], pair: ModelPair) -> KvSettings | None:
         with suppress(OSError, HTTPException, ValueError, KeyError, TypeError):  # it is down, or no dspark verifier
             with http_client.request(f"{url}/ready", timeout_s=PEER_TIMEOUT_S) as answer:
                 facts = json.load(answer)["engine"]
-            if facts[WEIGHTS_FACT] == _digest_weights(pair):
+            if facts[WEIGHTS.fact] == _digest_weights(pair):
                 return KvSettings.of(facts)
     return None
 

@@ -5,7 +5,6 @@ the loaded server (`LoadedVerifier`), and its *facts* are the settings and diges
 """
 
 import errno
-import hashlib
 import json
 import os
 import re
@@ -24,8 +23,9 @@ from msgspec import Struct
 from dspark import __version__
 from dspark.app import console, interrupts
 from dspark.app.console import say
-from dspark.app.serving import access, common_kv, ports
+from dspark.app.serving import access, ports
 from dspark.errors import HungError, UserError, describe_error
+from dspark.models.identity import DEFAULTS, PARTS, TEMPLATE, TOKENIZER, ModelIdentity
 from dspark.process.access import certificates
 from dspark.process.access.api_keys import KEY_VARIABLE, check_api_key, read_api_keys, read_key_variable
 from dspark.process.access.origins import origin_pattern
@@ -45,7 +45,6 @@ if TYPE_CHECKING:
     from starlette.types import ASGIApp
 
     from dspark.models.files.gguf_container import GgufContainer
-    from dspark.models.text.tokenizer import ChatTokenizer
     from dspark.targets.outline import SourceOutline
     from dspark_proto.transports import TlsFiles
     from dspark_spark.build import LoadedVerifier
@@ -83,6 +82,8 @@ class BoundEndpoint(Struct, frozen=True):
     """An event by which the parent process cuts the drain short, as a second signal would."""
     checks_model_names: bool = True
     """Whether a request must name the served model. Behind a gateway, the name has been resolved already."""
+    typed_target: str = ""
+    """The model's name or path as the user has given it, which requests may use too."""
     serves_embeddings: bool = False
     on_drain: Callable[[], None] = lambda: None
     """Tells the engine that the drain has begun."""
@@ -190,17 +191,35 @@ def merge_sampling_options(http: HttpOptions) -> str:
 
 def read_sampling_defaults(
     target: str, generation_config: str, override: str, gguf: GgufContainer | None = None
-) -> tuple[SamplingDefaults, Mapping[str, object]]:
-    """Return the default sampling parameters, and the generation config that they come from. Raises UserError.
+) -> SamplingDefaults:
+    """Return the default sampling parameters. Raises UserError, also for a key that dspark cannot obey.
 
     `generation_config` and `override` are the values of --generation-config and --override-generation-config.
+    `target` is empty if the model is not at hand yet.
     """
-    from dspark.targets.generation_config import generation_config as recommended
+    from dspark.targets import generation_config as configs
+    from dspark.targets.ignored_keys import MODEL_LEVEL_KEYS, of_sampling
     from dspark_spark.requests import defaults
 
     overrides = parse_override_defaults(override)
-    config = recommended(generation_config, target, gguf)
-    return defaults.read_defaults(config, f"--generation-config {generation_config}", overrides), config
+    config = configs.generation_config(generation_config, target, gguf)
+    option = f"--generation-config {generation_config}"
+    is_targets_own = generation_config == configs.AUTO
+    if keys := ", ".join(of_sampling(config, (*defaults.SUPPORTED_CONFIG_KEYS, *MODEL_LEVEL_KEYS))):
+        if not is_targets_own:
+            raise UserError(f"{option}: its {configs.FILE} sets {keys}, which dspark lacks: remove that from the file")
+        raise UserError(
+            f"{target} sets {keys}, which dspark lacks, in its generation defaults: drop all these defaults with "
+            f"--generation-config {configs.NO_MODEL_DEFAULTS}, or give that option a folder whose {configs.FILE} has "
+            "only the others"
+        )
+    if target and not is_targets_own and (model_level_keys := [key for key in MODEL_LEVEL_KEYS if config.get(key)]):
+        own_config = configs.generation_config(configs.AUTO, target, gguf)
+        if keys := ", ".join(key for key in model_level_keys if config[key] != own_config.get(key)):
+            raise UserError(
+                f"{option}: only the model's own {configs.FILE} can set {keys}: move that there, or remove it"
+            )
+    return defaults.read_defaults(config, option, overrides)
 
 
 def check_sampling_options(generation_config: str, override: str) -> None:
@@ -212,30 +231,10 @@ def check_sampling_options(generation_config: str, override: str) -> None:
 def read_and_print_sampling_defaults(
     target: str, generation_config: str, override: str, ignored: Sequence[str] = (), gguf: GgufContainer | None = None
 ) -> SamplingDefaults:
-    """Read and print the sampling defaults. Warn of the model's settings that have no effect, including `ignored`.
-
-    Raises UserError for a Modelfile that switches on a sampler which dspark lacks.
-    """
-    from dspark.targets import generation_config as configs
-    from dspark.targets import ignored_keys
-    from dspark_spark.requests.defaults import SUPPORTED_CONFIG_KEYS
-
-    chosen_defaults, config = read_sampling_defaults(target, generation_config, override, gguf)
-    is_from_target = generation_config in (configs.AUTO, configs.NO_MODEL_DEFAULTS)
-    target_config = config if is_from_target else configs.generation_config(configs.AUTO, target, gguf)
-    unsupported_keys = ignored_keys.of_sampling(config, SUPPORTED_CONFIG_KEYS, target_config)
-    # A publisher only recommends its settings, but a Modelfile defines the model that its author has created.
-    checks_modelfile = unsupported_keys and generation_config == configs.AUTO
-    if checks_modelfile and (
-        modelfile_keys := sorted(configs.read_ollama_parameters(target).keys() & unsupported_keys)
-    ):
-        raise UserError(
-            f"the Modelfile of {target} sets {', '.join(modelfile_keys)}, which dspark lacks: "
-            "create the model without it, or drop all its parameters with "
-            f"--generation-config {configs.NO_MODEL_DEFAULTS}"
-        )
-    if keys := [*unsupported_keys, *ignored]:
-        say(f"warning: these settings of the model's files are ignored: {', '.join(keys)}")
+    """Read and print the sampling defaults, and warn of the tokenizer's `ignored` settings. Raises UserError."""
+    chosen_defaults = read_sampling_defaults(target, generation_config, override, gguf)
+    if ignored:
+        say(f"warning: these settings of the model's files are ignored: {', '.join(ignored)}")
     changes_text = ", ".join(f"{name} {value}" for name, value in chosen_defaults.changed().items())
     say(f"default sampling parameters: {changes_text or 'those of the API'}")
     return chosen_defaults
@@ -258,14 +257,27 @@ def ignored_by_tokenizer(target: SourceOutline) -> list[str]:
 
 
 def _select_deciding_facts(engine_facts: Mapping[str, object]) -> dict[str, object]:
-    """Return the facts that can change an answer.
+    """Return the facts for `digest_settings`, which are those that can change an answer.
 
-    This leaves out the packed engine's instruction sets, and the target's name in the handshake with a drafter worker.
+    This leaves out the packed engine's instruction sets, the target's name in the handshake with a drafter worker, and
+    the parts of the identity that the fingerprints in stored batches do not cover.
     """
-    omitted_names = ["target_identity"]
+    omitted_names = ["target_identity", TOKENIZER.fact, TEMPLATE.fact, DEFAULTS.fact]
     if engine_facts.get("engine") == "packed":
         omitted_names += ["kernels", "stage_kernels"]
     return {name: value for name, value in engine_facts.items() if name not in omitted_names}
+
+
+def _list_identity_options(http: HttpOptions) -> dict[str, str]:
+    """Return a text of the given options for each part of the identity that they change."""
+    default_options = HttpOptions()
+    options_by_part = {}
+    for part in PARTS:
+        names = [flag.removeprefix("--").replace("-", "_") for flag in part.flags]
+        given_names = [name for name in names if getattr(http, name, None) != getattr(default_options, name, None)]
+        if given_names:
+            options_by_part[part.name] = " ".join(f"{name}={getattr(http, name)}" for name in given_names)
+    return options_by_part
 
 
 def endpoint_settings(
@@ -273,10 +285,10 @@ def endpoint_settings(
 ) -> EndpointSettings:
     """Return the settings of the HTTP application.
 
-    Its fingerprint covers every default that can change an answer. It follows `engine_facts`, which change when the
+    Its identity and its fingerprint follow `engine_facts`, which may change while the server runs, as they do when the
     target is split with another machine.
     """
-    from dspark_spark.http import EndpointSettings, fingerprint
+    from dspark_spark.http.settings import EndpointSettings, digest_settings, fingerprint
     from dspark_spark.requests import router_protocol
     from dspark_spark.requests.llama_cpp_samplers import DEFAULT_REPEAT_LAST_N
 
@@ -295,13 +307,16 @@ def endpoint_settings(
         nonlocal hashed_facts, digest
         if engine_facts != hashed_facts:  # every chunk of a stream asks
             hashed_facts = dict(engine_facts)
-            digest = fingerprint(__version__, {**_select_deciding_facts(hashed_facts), **default_facts})
+            settings_digest = digest_settings({**_select_deciding_facts(hashed_facts), **default_facts})
+            digest = fingerprint(__version__, ModelIdentity.from_facts(hashed_facts), settings_digest)
         return digest
 
     return EndpointSettings(
         http=http,
         version=__version__,
         system_fingerprint=get_fingerprint,
+        identify_model=lambda: ModelIdentity.from_facts(engine_facts),
+        identity_options=_list_identity_options(http),
         defaults=defaults,
         model_aliases=tuple(http.served_model_name or ())[1:],
         is_loopback=is_local(f"tcp://[{http.host}]" if ":" in http.host else f"tcp://{http.host}"),
@@ -316,26 +331,24 @@ def with_model_names(settings: EndpointSettings, endpoint: BoundEndpoint, served
 
     if not endpoint.checks_model_names:
         return replace(settings, checks_model_names=False)
-    return replace(settings, model_spellings=list_spellings(served_name))
+    spellings = list_spellings(served_name)
+    if endpoint.typed_target and not endpoint.http.served_model_name:
+        spellings |= {endpoint.typed_target.casefold(), os.path.normpath(endpoint.typed_target).casefold()}
+    return replace(settings, model_spellings=spellings)
 
 
-def _digest_request_defaults(settings: EndpointSettings, tokenizer: ChatTokenizer) -> dict[str, object]:
-    """Return the facts by which the replicas of an endpoint are compared. /ready needs no key, so they are digests."""
-    template = [tokenizer.template_source, json.loads(settings.http.default_chat_template_kwargs)]
-    if tokenizer.default_system_prompt:
-        template.append(tokenizer.default_system_prompt)
-    values = {
-        common_kv.TEMPLATE_FACT: template,
-        common_kv.DEFAULTS_FACT: [
-            {
-                name: default_value if isinstance(default_value, tuple) else float(default_value)
-                for name, default_value in settings.defaults.changed().items()
-            },
-            settings.http.reasoning_budget,
-        ],
+def _complete_identity(spark: LoadedVerifier, settings: EndpointSettings) -> None:
+    """Add the chat template and the generation defaults to the identity in a loaded server's facts."""
+    from dspark.targets.identification import add_request_defaults
+
+    template_variables = json.loads(settings.http.default_chat_template_kwargs)
+    generation_defaults = {
+        **settings.defaults.changed(),
+        "reasoning_budget": settings.http.reasoning_budget,
+        "suppress_tokens": spark.facts.get("suppress_tokens"),
     }
-    texts = {name: json.dumps(value, sort_keys=True) for name, value in values.items()}
-    return {name: hashlib.sha256(text.encode()).hexdigest()[:12] for name, text in texts.items()}
+    identity = add_request_defaults(settings.identify_model(), spark.tokenizer, template_variables, generation_defaults)
+    spark.facts.update(identity.as_facts())
 
 
 def serve_endpoint(
@@ -363,8 +376,8 @@ def serve_endpoint(
         spark.model_name, endpoint.http.generation_config, defaults, reasons_by_default=reasons_by_default
     )
     settings = with_model_names(replace(settings, chat_advice=advice, readout=spark.tokenizer.readout), endpoint, name)
-    digests = _digest_request_defaults(settings, spark.tokenizer)
-    facts = ChainMap(spark.group_facts, spark.facts, digests)  # a live view: the first two change on a reload
+    _complete_identity(spark, settings)
+    facts = ChainMap(spark.group_facts, spark.facts)  # a live view: both change on a reload
     bridge = EngineBridge(spark.engine, name, facts)
     endpoint = replace(endpoint, on_drain=bridge.begin_drain)
     app = build_app(bridge, spark.tokenizer, spark.metrics, settings, spark.image_encoder)

@@ -2,6 +2,6 @@
 
 from dspark_spark.http.app import build_app
 from dspark_spark.http.server import EndpointServer
-from dspark_spark.http.settings import EndpointSettings, fingerprint
+from dspark_spark.http.settings import EndpointSettings
 
-__all__ = ["EndpointServer", "EndpointSettings", "build_app", "fingerprint"]
+__all__ = ["EndpointServer", "EndpointSettings", "build_app"]

@@ -3,14 +3,12 @@
 Every error has the shape of its route's API, and only allowed origins get CORS headers.
 """
 
-from collections.abc import Awaitable, Callable
 from typing import cast
 
 from starlette.applications import Starlette
 from starlette.exceptions import HTTPException
 from starlette.middleware import Middleware
-from starlette.requests import ClientDisconnect, Request
-from starlette.responses import Response
+from starlette.requests import ClientDisconnect
 from starlette.routing import Route
 
 from dspark.images.interface import ImageEncoder, NoImageEncoder
@@ -19,7 +17,7 @@ from dspark.process.access.origins import origin_pattern
 from dspark_spark.chat.format_detection import detect_chat_format
 from dspark_spark.chat.media import ONLY_TEXT_MODEL
 from dspark_spark.engine.api import AsyncEngine
-from dspark_spark.http.admission import REFUSED_PATHS, RERANK_PATHS
+from dspark_spark.http.admission import REFUSED_PATHS
 from dspark_spark.http.body_budget import BodyBudget, LingeringClose
 from dspark_spark.http.completions import CompletionRoutes
 from dspark_spark.http.cross_origin import CorsPreflights, OriginHeaders
@@ -35,6 +33,7 @@ from dspark_spark.http.middleware import ApiKeyGuard, RequestEnvelope, paths_wit
 from dspark_spark.http.missing_routes import answer_missing_route
 from dspark_spark.http.openapi import ApiDocs
 from dspark_spark.http.rerank.decoder import DecoderReranker
+from dspark_spark.http.rerank.routes import build_rerank_routes
 from dspark_spark.http.service import ServiceRoutes, StatusRoutes
 from dspark_spark.http.settings import EndpointSettings
 from dspark_spark.monitoring.metrics import ServerMetrics
@@ -81,19 +80,19 @@ def build_app(
         Route("/infill", completions.infill, methods=["POST"], include_in_schema=fim_tokens is not None),
         Route("/v1/decisions", decisions.decide, methods=["POST"]),
         Route("/v1/systemone", decisions.system_one, methods=["POST"]),
-        *rerank_routes(DecoderReranker(labels).rerank),
+        *build_rerank_routes(DecoderReranker(labels).answer, settings.max_body_bytes),
         Route("/tokenize", service.tokenize, methods=["POST"]),
         Route("/detokenize", service.detokenize, methods=["POST"]),
         Route("/tokenizer_info", service.tokenizer_info, methods=["GET"]),
         Route("/props", service.props, methods=["GET"]),
     ]
-    app = model_app(routes, service, engine.describe().get("weights_digest"))
+    app = model_app(routes, service)
     app.state.warnings = chat_format.warnings
     app.state.takes_images = images.takes_images
     return app
 
 
-def model_app(routes: list[Route], service: StatusRoutes, weights_digest: object = None) -> Starlette:
+def model_app(routes: list[Route], service: StatusRoutes) -> Starlette:
     """Return one model's application: `routes`, the status routes, and refusals of other model kinds' routes."""
     routes = [
         *routes,
@@ -108,17 +107,14 @@ def model_app(routes: list[Route], service: StatusRoutes, weights_digest: object
     for path in REFUSED_PATHS[service.kind]:
         routes.append(Route(path, service.refuse, methods=["GET", "POST"], include_in_schema=False))
     routes += [Route("/openapi.json", docs.as_json), Route("/docs", docs.as_page)]
-    return guarded_app(routes, service.settings, weights_digest)
+    return guarded_app(routes, service.settings)
 
 
-def guarded_app(routes: list[Route], settings: EndpointSettings, weights_digest: object = None) -> Starlette:
-    """Return an application that serves `routes` behind the checks of hosts, origins, API keys and limits.
-
-    `weights_digest` identifies the weights. The router resumes a stream only on a replica with the same digest.
-    """
+def guarded_app(routes: list[Route], settings: EndpointSettings) -> Starlette:
+    """Return an application that serves `routes` behind the checks of hosts, origins, API keys and limits."""
     return Starlette(
         routes=routes,
-        middleware=_middleware(settings, weights_digest),
+        middleware=_middleware(settings),
         exception_handlers={
             ApiError: answer_api_error,
             ClientDisconnect: answer_client_gone,
@@ -129,12 +125,8 @@ def guarded_app(routes: list[Route], settings: EndpointSettings, weights_digest:
     )
 
 
-def rerank_routes(rerank: Callable[[Request], Awaitable[Response]]) -> list[Route]:
-    return [Route(path, rerank, methods=["POST"], name=path) for path in RERANK_PATHS]
-
-
-def _middleware(settings: EndpointSettings, weights_digest: object) -> list[Middleware]:
-    stack = [Middleware(RequestEnvelope)]
+def _middleware(settings: EndpointSettings) -> list[Middleware]:
+    stack = [Middleware(RequestEnvelope, identify_model=settings.identify_model)]
     origins = origin_pattern(settings.http.allowed_origins or ())
     if settings.http.allowed_host:
         stack.append(Middleware(HostGuard, patterns=settings.http.allowed_host))
@@ -147,7 +139,7 @@ def _middleware(settings: EndpointSettings, weights_digest: object) -> list[Midd
         keys = key_digests(settings.http.api_key or ())
         stack.append(Middleware(ApiKeyGuard, file=key_file, keys=keys, open_paths=paths_without_key(settings)))
     if settings.router_secret:
-        stack.append(Middleware(JournalIntake, secret=settings.router_secret, weights_digest=weights_digest))
+        stack.append(Middleware(JournalIntake, secret=settings.router_secret, identify_model=settings.identify_model))
     return [
         *stack,
         Middleware(LingeringClose),

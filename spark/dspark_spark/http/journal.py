@@ -3,28 +3,29 @@
 A replica adds an *entry* to each delta of a stream, and the router keeps those entries as the journal. If the replica
 fails, the router sends the request and the journal to another replica (see `requests.router_protocol`).
 
-The first entry, `Origin`, has the answer's id, its time, and a digest of the weights, the prompt and the sampling
-parameters. The next replica renders the prompt with that time, since chat templates may show the date. Each later entry
-is a delta of the engine, or a heartbeat. The next replica replays them to rebuild the state of its output parsers, and
-its engine takes the tokens as already generated, as after a preemption.
+The first entry, `Origin`, has the answer's id, its time, the model's identity, and a digest of the prompt and the
+sampling parameters. The next replica renders the prompt with that time, since chat templates may show the date. Each
+later entry is a delta of the engine, or a heartbeat. The next replica replays them to rebuild the state of its output
+parsers, and its engine takes the tokens as already generated, as after a preemption.
 
 Invariants:
 
 - Only a request with the router's secret gets a journal or is resumed, since a journal's tokens bypass grammars and
   token bans.
-- A stream continues only with the weights, the prompt and the sampling parameters that it began with.
+- A stream continues only with the model, the prompt and the sampling parameters that it began with.
 - A stream keeps its original `max_tokens`. If a replica's context ends earlier, it returns the stream to the router.
 """
 
 import hashlib
 import hmac
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from copy import replace
 from datetime import datetime
 
 import msgspec
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
+from dspark.models.identity import ModelIdentity, describe_difference
 from dspark_spark.engine.api import NO_STATS, Delta, GenerateRequest, SpeculationStats, TokenLogprob
 from dspark_spark.requests import router_protocol
 from dspark_spark.requests.errors import ApiError
@@ -39,7 +40,7 @@ Without this margin, a replica would accept a stream again that it has just retu
 """
 
 _SCOPE_KEY = "dspark.journal"
-_MODEL_IDENTITY_KEYS = ("target_identity", "engine", "dtype", "quantization", "kv_cache_dtype", "suppress_tokens")
+_ARITHMETIC_FACTS = ("target_identity", "engine", "dtype", "quantization", "kv_cache_dtype", "suppress_tokens")
 """The keys of the engine's description that determine which logits it computes."""
 _DEFAULTED_PARAMETERS = (
     "temperature",
@@ -65,7 +66,7 @@ class Origin(msgspec.Struct, kw_only=True):
     model: str
     local_time: datetime  # the time that the chat template has seen
     digest: str = ""  # the result of `digest_job`
-    weights_digest: object = None  # the digest of all weights, if the first replica has reported one
+    model_identity: str = ""
     max_tokens: list[int] = []  # for each choice
 
 
@@ -117,20 +118,20 @@ def digest_job(facts: Mapping[str, object], requests: Sequence[GenerateRequest],
 
     `reply_options` are the server's settings that decide how the text is parsed.
     """
-    model_identity = [facts.get(name) for name in _MODEL_IDENTITY_KEYS]
+    arithmetic = [facts.get(name) for name in _ARITHMETIC_FACTS]
     parameters = [getattr(requests[0].params, name) for name in _DEFAULTED_PARAMETERS]
     prompts = [request.prompt_ids for request in requests if request.choice == 0]
-    return hashlib.sha256(msgspec.json.encode([model_identity, parameters, prompts, reply_options])).hexdigest()[:32]
+    return hashlib.sha256(msgspec.json.encode([arithmetic, parameters, prompts, reply_options])).hexdigest()[:32]
 
 
 class ResumeJournal:
     """The journal of a request from the router. Unless `is_resumed`, the answer is new, and the journal still empty.
 
-    `weights_digest` is this replica's. With `is_check`, the router only asks whether the request is valid.
+    `identity` is this replica's. With `is_check`, the router only asks whether the request is valid.
     """
 
-    def __init__(self, is_resumed: bool, weights_digest: object = None, *, is_check: bool = False) -> None:
-        self._weights_digest = weights_digest
+    def __init__(self, is_resumed: bool, identity: ModelIdentity | None = None, *, is_check: bool = False) -> None:
+        self._identity = identity or ModelIdentity()
         self.is_resumed = is_resumed
         self.is_check = is_check
         self.shortened_choices: set[int] = set()
@@ -150,13 +151,15 @@ class ResumeJournal:
         return self.origin
 
     def check_job(self, digest: str) -> None:
-        """Record a new answer's job digest and weights digest. Raise ApiError if a resumed answer's digests differ."""
+        """Record a new answer's job digest and model. Raise ApiError if those of a resumed answer differ."""
         assert self.origin is not None
         if not self.is_resumed:
             self.origin.digest = digest
-            self.origin.weights_digest = self._weights_digest
-        elif self.origin.digest != digest or self.origin.weights_digest not in (None, self._weights_digest):
-            raise _not_resumable("this replica has other weights, another chat template, or other defaults")
+            self.origin.model_identity = str(self._identity)
+        elif difference := describe_difference(ModelIdentity.parse(self.origin.model_identity), self._identity):
+            raise _not_resumable(f"the replicas have different {difference}")
+        elif self.origin.digest != digest:
+            raise _not_resumable("this replica has another engine, other number formats, or other options")
 
     def record_limits(self, requests: Sequence[GenerateRequest]) -> None:
         """Record the `max_tokens` of a new answer's choices."""
@@ -224,16 +227,18 @@ def find_journal(scope: Scope) -> ResumeJournal | None:
 class JournalIntake:
     """Middleware that recognises the router by its `secret`, and takes any journal off the end of the body."""
 
-    def __init__(self, app: ASGIApp, secret: str, weights_digest: object) -> None:
+    def __init__(self, app: ASGIApp, secret: str, identify_model: Callable[[], ModelIdentity]) -> None:
         self._app = app
-        self._weights_digest = weights_digest
+        self._identify_model = identify_model
         self._secret = secret.encode()
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         headers = dict(scope.get("headers", ()))
         if hmac.compare_digest(headers.get(router_protocol.SECRET_HEADER, b""), self._secret):
             is_resumed = router_protocol.JOURNAL_BYTES_HEADER in headers
-            journal = ResumeJournal(is_resumed, self._weights_digest, is_check=router_protocol.CHECK_HEADER in headers)
+            journal = ResumeJournal(
+                is_resumed, self._identify_model(), is_check=router_protocol.CHECK_HEADER in headers
+            )
             scope[_SCOPE_KEY] = journal
             if journal.is_resumed:
                 body_bytes = _find_body_bytes(headers)

@@ -161,7 +161,11 @@ class StatusRoutes(ABC):
         if find_journal(request.scope) and (queue := request.headers.get(router_protocol.QUEUE_HEADER.decode())):
             router_id, share = queue.split()
             self.metrics.waiting.set_router_share(router_id, float(share))
-            router_fields = {"cluster_target": self.settings.cluster_target, "started": self.started}
+            router_fields = {
+                "cluster_target": self.settings.cluster_target,
+                "identity_options": self.settings.identity_options,
+                "started": self.started,
+            }
         facts = self.engine.describe()
         try:
             require_engine(self.engine, self.settings)
@@ -180,11 +184,12 @@ class StatusRoutes(ABC):
         return Response(text, headers={"content-type": CONTENT_TYPE})
 
     async def version(self, request: Request) -> Response:
-        """Version, fingerprint, any format of tool calls, and facts of the engine."""
+        """Version, fingerprint, the model's identity, any format of tool calls, and facts of the engine."""
         return json_response(
             {
                 "version": self.settings.version,
                 "system_fingerprint": self.settings.current_fingerprint(),
+                "model_identity": str(self.settings.identify_model()),
                 **self._describe_formats(),
                 "engine": self.engine.describe(),
             }

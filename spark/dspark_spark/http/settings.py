@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 
 from msgspec import Struct
 
+from dspark.models.identity import ModelIdentity
 from dspark.models.text.readout import CHAT_READOUT, Readout
 from dspark.startup.settings import HttpOptions
 from dspark_spark.requests.defaults import SamplingDefaults
@@ -36,6 +37,10 @@ class EndpointSettings:
     version: str = "unknown"
     system_fingerprint: str | Callable[[], str] = "dspark"
     """The value that is sent with every completion (see `fingerprint`). It is a function if it can change."""
+    identify_model: Callable[[], ModelIdentity] = ModelIdentity
+    """Returns the identity of the model that answers now. That of a router or a gateway is empty."""
+    identity_options: Mapping[str, str] = field(default_factory=dict)
+    """The given options that change a part of the identity, by its name. The router compares only equal settings."""
     defaults: SamplingDefaults = field(default_factory=SamplingDefaults)
     """The sampling parameters of requests that leave them out."""
     chat_advice: ChatAdvice = field(default_factory=ChatAdvice)
@@ -68,7 +73,7 @@ class EndpointSettings:
     router_secret: str | None = field(default=None, repr=False)
     """The secret by which a replica recognises its router. Such requests skip the callers' limits, and can resume."""
     cluster_target: str | None = None
-    """The cluster file's `target`. It is set if the router itself must check that its replicas have equal weights."""
+    """The cluster file's `target`. It is set if the router itself must check that its replicas have one identity."""
 
     @property
     def asks_for_key(self) -> bool:
@@ -78,10 +83,16 @@ class EndpointSettings:
         return self.system_fingerprint if isinstance(self.system_fingerprint, str) else self.system_fingerprint()
 
 
-def fingerprint(version: str, facts: Mapping[str, object]) -> str:
-    """Return `dspark-<version>-<12 hex digits of SHA-256>`, which identifies all settings that can change an answer.
-
-    `facts` are JSON values, for example target digest, dtype, kernels, depth; their order does not matter.
-    """
+def digest_settings(facts: Mapping[str, object]) -> str:
+    """Return 12 hex digits that stand for these JSON values, such as dtype, kernels and depth, in any order."""
     text = json.dumps(facts, sort_keys=True, separators=(",", ":"))
-    return f"dspark-{version}-{hashlib.sha256(text.encode()).hexdigest()[:12]}"
+    return hashlib.sha256(text.encode()).hexdigest()[:12]
+
+
+def fingerprint(version: str, identity: ModelIdentity, settings_digest: str) -> str:
+    """Return `dspark-<version>-<12 hex digits>`, which stands for a model and all settings that can change an answer.
+
+    `settings_digest` is from `digest_settings`. It was the whole fingerprint of 0.10.0, so `dspark run-batch` can tell
+    with this function whether a stored reply of that release is from the model that answers today.
+    """
+    return f"dspark-{version}-{digest_settings({'identity': str(identity), 'settings': settings_digest})}"

@@ -8,8 +8,8 @@ that they derive from the secret. So a replica needs no second port, and direct 
 
 **Load.** The router reads `engine.load` in the replica's /ready, and sends `QUEUE_HEADER` with that request.
 
-**Weights.** A replica reports the model name in `TARGET_VARIABLE`, if that is set, and its start time. The router then
-checks that all replicas with that name have the same weights.
+**Identity.** A replica reports the model name in `TARGET_VARIABLE`, if that is set, with its model's identity and its
+start time. The router then checks that all replicas with that name have the same identity.
 
 **Journals.** The router adds `SECRET_HEADER` to each request. The replica then answers a stream with `JOURNAL_HEADER`,
 and ends each group of server-sent events (a *frame*) with one *entry*: a line in the form of an SSE comment. The

@@ -11,10 +11,11 @@ from dspark.app.multi_model.options import MultiModelOptions
 from dspark.app.serving import endpoints, model_setup
 from dspark.errors import UserError
 from dspark.hub import model_names, ollama
+from dspark.models.identity import ModelIdentity, describe_difference
 from dspark.startup.settings import ModelOptions
+from dspark.targets.identification import add_request_defaults
 from dspark_spark.chat.conversation import Conversation
 from dspark_spark.chat.tools.template_adapter import probe_template
-from dspark_spark.http import EndpointSettings
 from dspark_spark.requests.generation_fields import GenerationFields
 from dspark_spark.requests.sampling_parameters import sampling_params
 from dspark_spark.requests.tokenizer import decode_with_special
@@ -109,7 +110,5 @@ def test_a_gateway_notices_a_new_modelfile(home):
 def test_replicas_with_different_system_prompts_differ(home):
     create(home, "bot", system=SYSTEM)
     create(home, "other", system="Another.")
-    bot, other = (
-        endpoints._digest_request_defaults(EndpointSettings(), resolve(name).tokenizer()) for name in ("bot", "other")
-    )
-    assert bot["template_digest"] != other["template_digest"]
+    bot, other = (add_request_defaults(ModelIdentity(), resolve(name).tokenizer(), {}, {}) for name in ("bot", "other"))
+    assert describe_difference(bot, other) == "chat templates"

@@ -195,6 +195,6 @@ def test_replicas_can_tell_two_encoders_apart(tmp_path):
     def digest(seed):
         write_mmproj(tmp_path / "mmproj.gguf", seed=seed)
         pair = model_setup.resolve(options, model_setup.describe(options), NO_DRAFTS).pair
-        return pair.digest_other_files()["encoder_digest"]
+        return pair.identify().as_facts()["encoder_digest"]
 
     assert digest(0) == digest(0) != digest(1)

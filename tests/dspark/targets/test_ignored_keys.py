@@ -1,4 +1,4 @@
-"""What a publisher has set is obeyed, or named at the start."""
+"""What a publisher has set is obeyed. Otherwise a sampler is refused, and a tokenizer's key is named at the start."""
 
 import json
 
@@ -28,7 +28,13 @@ QUIET = {
     "bad_words_ids": None,
     "presence_penalty": 1.5,
 }
-LOUD = {"num_beams": 4, "begin_suppress_tokens": [220], "bad_words_ids": [[1, 2]], "min_length": 1, "next_year": "x"}
+LOUD = {"num_beams": 4, "begin_suppress_tokens": [220], "bad_words_ids": [[1, 2]], "min_length": 9, "next_year": "x"}
+LOUD |= {"forced_eos_token_id": 0, "no_repeat_ngram_size": 3, "sequence_bias": [[[5], -1.0]], "max_time": 2.0}
+KEYS_OF_FAMILIES = {
+    "qwen3": {"do_sample": True, "temperature": 0.6, "top_k": 20, "top_p": 0.95, "pad_token_id": 151643},
+    "llama3": {"do_sample": True, "eos_token_id": [128001, 128009], "max_length": 4096, "top_p": 0.9},
+    "gemma": {"cache_implementation": "hybrid", "pad_token_id": 0, "top_k": 64, "disable_compile": True},
+}
 
 
 def named(capsys):
@@ -42,19 +48,30 @@ def folder_with(path, config):
     return str(path)
 
 
-@pytest.mark.parametrize("more", [{}, LOUD])
-def test_a_generation_config(tmp_path, capsys, more):
-    assert (
-        endpoints.read_and_print_sampling_defaults(folder_with(tmp_path, QUIET | more), "auto", "{}").presence_penalty
-        == 1.5
-    )
-    assert named(capsys) == set(more)
+def test_a_generation_config_without_other_samplers_is_obeyed(tmp_path):
+    assert endpoints.read_sampling_defaults(folder_with(tmp_path, QUIET), "auto", "{}").presence_penalty == 1.5
 
 
-def test_another_folder_cannot_change_what_belongs_to_the_model(tmp_path, capsys):
+@pytest.mark.parametrize("config", KEYS_OF_FAMILIES.values(), ids=KEYS_OF_FAMILIES)
+def test_the_keys_that_publishers_set_stop_no_start(tmp_path, config):
+    assert endpoints.read_sampling_defaults(folder_with(tmp_path, config), "auto", "{}").is_sampling_chosen
+
+
+@pytest.mark.parametrize("key", LOUD)
+def test_any_other_key_is_refused_with_a_remedy_that_works(tmp_path, key):
+    folder = folder_with(tmp_path, QUIET | {key: LOUD[key]})
+    with pytest.raises(UserError, match=f"sets {key}, .* --generation-config vllm"):
+        endpoints.read_sampling_defaults(folder, "auto", "{}")
+    with pytest.raises(UserError, match=f"sets {key}, .* remove"):
+        endpoints.check_sampling_options(folder, "{}")
+    assert not endpoints.read_sampling_defaults(folder, "vllm", "{}").changed()
+    assert endpoints.read_sampling_defaults(folder, folder_with(tmp_path / "other", QUIET), "{}").max_tokens == 9
+
+
+def test_another_folder_cannot_change_what_belongs_to_the_model(tmp_path):
     other = folder_with(tmp_path / "other", QUIET | {"suppress_tokens": [10]})
-    endpoints.read_and_print_sampling_defaults(folder_with(tmp_path, QUIET), other, "{}")
-    assert named(capsys) == {"suppress_tokens"}
+    with pytest.raises(UserError, match=r"only the model's own .* can set suppress_tokens:"):
+        endpoints.read_sampling_defaults(folder_with(tmp_path, QUIET), other, "{}")
 
 
 @pytest.mark.parametrize(("override", "temperature"), [("{}", 0), ('{"temperature": 0.5}', 0.5)])
@@ -73,13 +90,18 @@ def test_a_gguf(tmp_path, capsys):
     quiet |= {"tokenizer.ggml.clean_spaces": True, "tokenizer.ggml.add_sep_token": False}
     quiet |= {"tokenizer.ggml.normalizer.lowercase": False, "tokenizer.ggml.normalizer.nfc": True}
     quiet |= {"general.sampling.penalty_last_n": 64}
-    loud = {"general.sampling.xtc_probability": 0.5}
-    loud |= {"tokenizer.ggml.add_space_prefix": True}
+    loud = {"tokenizer.ggml.add_space_prefix": True}
     loud |= {"tokenizer.chat_template.tool_use": "x", "tokenizer.ggml.fim_pre_token_id": 0}
     path = gguf_with(tmp_path / "m.gguf", quiet | loud)
     outline = model_setup.describe(ModelOptions(path, dtype="fp32")).outline
     endpoints.read_and_print_sampling_defaults(path, "auto", "{}", endpoints.ignored_by_tokenizer(outline))
     assert named(capsys) == set(loud)
+
+
+def test_a_ggufs_sampler_that_dspark_lacks_is_refused(tmp_path):
+    path = gguf_with(tmp_path / "m.gguf", {"general.sampling.mirostat": 2})
+    with pytest.raises(UserError, match=r"sets general\.sampling\.mirostat, "):
+        endpoints.read_sampling_defaults(path, "auto", "{}")
 
 
 def test_a_gguf_may_list_its_ends(tmp_path):

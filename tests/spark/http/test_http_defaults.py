@@ -64,7 +64,7 @@ def test_a_gguf_has_the_defaults_of_its_directory(folder: str, tmp_path: Path) -
         writer.add_sampling_top_k(MODEL["top_k"])
         writer.add_sampling_penalty_repeat(MODEL["repetition_penalty"])
         writer.add_sampling_min_p(0.05)
-        writer.add_sampling_mirostat(2)
+        writer.add_sampling_mirostat(0)
     expected = endpoints.read_and_print_sampling_defaults(folder, "auto", '{"min_p": 0.05, "max_new_tokens": null}')
     assert endpoints.read_and_print_sampling_defaults(str(tmp_path / "model.gguf"), "auto", "{}") == expected
     assert generation_config("vllm", str(tmp_path / "model.gguf")) == {}

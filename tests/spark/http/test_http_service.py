@@ -12,9 +12,11 @@ from typing import Any
 
 import pytest
 
+from dspark.models.identity import ModelIdentity
 from dspark.startup.settings import HttpOptions
 from dspark_spark.engine.api import SamplingParams
-from dspark_spark.http import EndpointSettings, fingerprint
+from dspark_spark.http import EndpointSettings
+from dspark_spark.http.settings import digest_settings, fingerprint
 
 BOS, EOS = 256, 257
 USER = [{"role": "user", "content": "hi"}]
@@ -229,10 +231,10 @@ def test_key_file_without_a_key_does_not_open_the_endpoint(serve_with: Callable[
 
 
 def test_fingerprint_depends_on_the_facts_and_not_on_their_order() -> None:
-    first = fingerprint("1.0", {"dtype": "bf16", "k": 5})
-    assert first == fingerprint("1.0", {"k": 5, "dtype": "bf16"})
-    assert first != fingerprint("1.0", {"k": 6, "dtype": "bf16"})
-    assert first.startswith("dspark-1.0-")
+    first = digest_settings({"dtype": "bf16", "k": 5})
+    assert first == digest_settings({"k": 5, "dtype": "bf16"})
+    assert first != digest_settings({"k": 6, "dtype": "bf16"})
+    assert fingerprint("1.0", ModelIdentity(), first).startswith("dspark-1.0-")
 
 
 SERVER_PROGRAM = """

@@ -205,8 +205,8 @@ class Host:
     async def _route(self, folder, replicas):
         self.backends = dict(replicas)
         self.backend_history.append(self.backends)
-        backends = [{"seat": backend_id, "is_up": True, "open_requests": 0} for backend_id in self.backends]
-        return {"seats": backends, "waiting_requests": 0}
+        backends = [{"backend_id": backend_id, "is_up": True, "open_requests": 0} for backend_id in self.backends]
+        return {"backends": backends, "waiting_requests": 0}
 
 
 class Simulation:

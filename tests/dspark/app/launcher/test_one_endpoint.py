@@ -26,7 +26,7 @@ class Machine:
     def __init__(self, host):
         self.affordable = KvSettings(65536, is_int8=False)
         self.template = "first"
-        self.file_digests = {"config_digest": "first", "encoder_digest": "first"}
+        self.file_digests = dict.fromkeys(("config_digest", "tokenizer_digest", "encoder_digest"), "first")
         self.free_bytes = 0
         self.ucx_checks = []
         self._host = host
@@ -179,19 +179,17 @@ async def test_a_file_that_asks_for_unlike_replicas_launches_with_a_warning(clus
 
 
 @simulated
-async def test_another_template_stops_no_launch_but_holds_back_a_replica_that_has_changed(cluster, machines):
-    b = machines[1]
-    b.template = "second"
-    await cluster.launch()
-    await cluster.until(lambda: "chat templates differ between one (first) and two (second)" in cluster.status_text)
-    assert cluster.routed == ["a", "b"]
-    assert not cluster.is_healthy
-    b.template = "third"
-    cluster.b.group.end()
-    await cluster.until(lambda: "two gets no requests, because its chat templates differ" in cluster.status_text)
+async def test_a_new_replica_with_another_template_gets_no_requests(cluster, machines):
+    machines[1].template = "second"
+    await cluster.launch(groups=ONE_GROUP, **NETWORK)
+    assert "its chat templates differ from those of one" in await cluster.apply(**NETWORK)
+    assert cluster.routed == ["a"]
 
 
-@pytest.mark.parametrize(("fact", "title"), [("config_digest", "model configs"), ("encoder_digest", "image encoders")])
+@pytest.mark.parametrize(
+    ("fact", "title"),
+    [("config_digest", "model configs"), ("tokenizer_digest", "tokenizers"), ("encoder_digest", "image encoders")],
+)
 @simulated
 async def test_a_replica_that_restarts_with_another_file_of_the_model_is_held_back(cluster, machines, fact, title):
     await cluster.launch()
@@ -242,7 +240,7 @@ async def test_a_successor_ends_with_its_predecessors_backend_id_and_is_never_wi
     replicas = cluster.folder.record()["replicas"]
     assert len(machines[0].verifiers) == 4
     assert "stops before its successor starts" not in cluster.log
-    assert [replicas[f"main-{number}"]["seat"] for number in (0, 1)] == [0, 1]
+    assert [replicas[f"main-{number}"]["backend_id"] for number in (0, 1)] == [0, 1]
     successors = machines[0].verifiers[2:]
     assert cluster.a.backends == {
         backend_id: f"dspark://127.0.0.1:{role.port}" for backend_id, role in enumerate(successors)

@@ -41,4 +41,17 @@ def test_a_host_with_one_other_weight_fails_preflight(groups, user, model, other
     assert user.start(file).wait() == 3
     failures = [line for line in user.output().splitlines() if "FAIL" in line and "weights" in line]
     assert failures
-    assert all("the digest of all bytes of target" in line for line in failures)
+    assert all("the weights of target differ from those on a" in line for line in failures)
+
+
+@pytest.mark.parametrize("is_replaced", [False, True])
+def test_another_template_fails_preflight_unless_an_option_replaces_it(is_replaced, user, model):
+    other = shutil.copytree(model, model.with_name("templated") / model.name)
+    template = other / "chat_template.jinja"
+    template.write_text("{{ messages[0].content }}")
+    options = {"chat_template_file": str(template)} if is_replaced else {}
+    groups = {"one": {"ranks": ["a"]}, "two": {"ranks": ["b"]}}
+    hosts = {"a": {}, "b": {"target": str(other)}}
+    file = user.write(target=str(model), hosts=hosts, groups=groups, router={"port": 0}, **options)
+    assert user.start(file, "--preflight").wait() == (0 if is_replaced else 3)
+    assert ("the chat templates of target differ" in user.output()) != is_replaced

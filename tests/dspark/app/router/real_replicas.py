@@ -53,7 +53,7 @@ class RealReplicas:
         return f"http://127.0.0.1:{port}", router
 
     def read_backends(self, name="router"):
-        return control.set_replicas(str(self.folder / name), enumerate(self.routed_urls))["seats"]
+        return control.set_replicas(str(self.folder / name), enumerate(self.routed_urls))["backends"]
 
     def await_both(self):
         wait_until(

@@ -99,7 +99,7 @@ class RouterPod:
         return server
 
     def count_replicas(self):
-        return sum(backend["is_up"] for backend in control.read_status(str(self.folder))["seats"])
+        return sum(backend["is_up"] for backend in control.read_status(str(self.folder))["backends"])
 
     def route(self, session):
         answer = self.client.post("/v1/completions", json={}, headers={"X-Session-Id": session})

@@ -17,6 +17,7 @@ import pytest
 
 from dspark.app.router import loss_guard
 from dspark.app.router.fleet import RouterTiming
+from dspark.models.identity import ModelIdentity
 from dspark.models.text import chat_template
 from dspark.startup.settings import ModelOptions
 from dspark_spark.engine.api import EngineUnavailableError
@@ -127,7 +128,9 @@ class Rig:
         self.client = stack.enter_context(httpx.Client(base_url=f"http://127.0.0.1:{router_port}", timeout=60))
 
     def build_app(self, facts=None, bridge=None, **settings):
-        bridge = bridge or EngineBridge(self.spark.engine, "tiny", self.spark.facts | (facts or {}))
+        facts = self.spark.facts | (facts or {})
+        bridge = bridge or EngineBridge(self.spark.engine, "tiny", facts)
+        settings["identify_model"] = lambda: ModelIdentity.from_facts(facts)
         settings = {"router_secret": SECRET, "reasoning_parser": "deepseek_r1", "reasoning_budget": 6} | settings
         return build_app(
             bridge, self.spark.tokenizer.with_template(TEMPLATE), self.spark.metrics, endpoint_settings(**settings)
@@ -520,7 +523,8 @@ def test_a_stream_stays_with_a_silent_replica_if_the_others_die(rig):
     "difference",
     [
         {"facts": {"target_identity": "other weights"}},
-        {"facts": {"weights_digest": "other weights between the same ends"}},
+        {"facts": {"weights_digest": "other_weights_between_the_same_ends"}},
+        {"facts": {"config_digest": "other"}},
         {"defaults": SamplingDefaults(top_k=3)},
         {"router_secret": "another secret"},
         {"router_secret": None},

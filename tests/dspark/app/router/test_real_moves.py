@@ -79,7 +79,7 @@ def test_a_client_completes_a_tool_call_across_a_killed_replica(cluster, call_to
     def kill_within_the_arguments(is_argument):
         pieces.append(is_argument)
         if is_argument and pieces.count(True) == 5:
-            killed.extend(backend["seat"] for backend in cluster.read_backends() if backend["open_requests"])
+            killed.extend(backend["backend_id"] for backend in cluster.read_backends() if backend["open_requests"])
             cluster.kill_replica(*killed)
 
     assert call_tool(cluster.url, kill_within_the_arguments) == expected

@@ -49,7 +49,7 @@ def test_every_kind_of_request_waits_in_one_queue_and_an_invalid_one_does_not(cl
     cluster.released.set()
     assert all(connection.getresponse().status == 200 for connection in waiting)
     assert all(answer.read().endswith(b"[DONE]\n\n") for answer in (stream, *held))
-    wait_until(lambda: not any(backend["open_requests"] for backend in cluster.status["seats"]))
+    wait_until(lambda: not any(backend["open_requests"] for backend in cluster.status["backends"]))
 
 
 def test_a_conversation_stays_until_its_replica_is_withdrawn_which_finishes_its_streams(cluster):
@@ -57,11 +57,11 @@ def test_a_conversation_stays_until_its_replica_is_withdrawn_which_finishes_its_
     session = {"x-session-id": "1"}
     (held,) = cluster.hold(headers=session)
     assert [cluster.ask(), cluster.ask(headers=session)] == [1, 0]
-    assert cluster.use(1)["seats"][0] == {"seat": 0, "is_up": False, "open_requests": 1}
+    assert cluster.use(1)["backends"][0] == {"backend_id": 0, "is_up": False, "open_requests": 1}
     assert cluster.ask(headers=session) == 1
     cluster.released.set()
     assert held.read().endswith(b"[DONE]\n\n")
-    wait_until(lambda: len(cluster.status["seats"]) == 1)
+    wait_until(lambda: len(cluster.status["backends"]) == 1)
 
     cluster.use()
     refusal = cluster.client.post(TEXT, json={"prompt": "a", "stream": True})
@@ -73,7 +73,7 @@ def test_a_request_without_an_answer_is_sent_again_but_ends_only_two_replicas(cl
     first, second = cluster.replicas
     for fault in (die, unavailable("busy", "server_busy", 1).response()):
         first.fault = fault
-        wait_until(lambda: all(backend["is_up"] for backend in cluster.status["seats"]))
+        wait_until(lambda: all(backend["is_up"] for backend in cluster.status["backends"]))
         assert cluster.ask() == 1
     assert (len(first.posts), len(second.posts)) == (2, 2)
     first.fault = second.fault = die
@@ -175,13 +175,14 @@ def test_a_replica_with_another_secret_gets_nothing_and_the_log_says_why(cluster
     assert json.loads(httpx.post(direct, json={"prompt": "a"}, trust_env=False).text)["choices"]
 
 
-def test_a_replica_with_other_weights_gets_no_requests_while_another_serves(tmp_path, stack):
+@pytest.mark.parametrize("fact", ["weights_digest", "tokenizer_digest"])
+def test_a_replica_of_another_model_gets_no_requests_while_another_serves(tmp_path, stack, fact):
     cluster = Cluster(tmp_path, stack, cluster_target="/models/chat")
     for replica, digest in zip(cluster.replicas, "ab", strict=True):
-        replica.facts = {"weights_digest": digest}
+        replica.facts = {fact: digest}
     cluster.start()
     assert [cluster.ask() for _ in range(4)] == [0] * 4
-    wait_until(lambda: f"{cluster.urls[1]} gets no requests: its model's files differ" in cluster.log)
+    wait_until(lambda: f"{cluster.urls[1]} gets no requests: its {fact.partition('_')[0]}" in cluster.log)
     assert "/models/chat" not in cluster.client.get("/ready").text
     cluster.use(1)
     assert cluster.ask() == 1

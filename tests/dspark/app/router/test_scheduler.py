@@ -9,6 +9,7 @@ from dspark.app.router import scheduler as policy
 from dspark.app.router.model_vote import ServedModel
 from dspark.app.router.scheduler import LoadReport, RouterScheduler, RoutingTicket
 from dspark.app.router.tickets import read_ticket
+from dspark.models.identity import ENCODER, PARTS, TEMPLATE, WEIGHTS, ModelIdentity
 
 
 class Rig:
@@ -206,11 +207,11 @@ def test_a_rollout_mixes_weights_only_if_it_changes_the_target(new_target, servi
     scheduler = Rig(a=1, b=1, c=1, d=1).scheduler
     replicas = scheduler.replicas
     for replica in replicas.values():
-        scheduler.record_report(replica, LoadReport(model=ServedModel("old", ("z",), 0)))
+        scheduler.record_report(replica, LoadReport(model=ServedModel("old", ModelIdentity.parse("weights=z"), 0)))
     for replica, expected in zip(replicas.values(), serving, strict=True):
         scheduler.record_report(replica, None)
         assert scheduler.count_ready_replicas()
-        scheduler.record_report(replica, LoadReport(model=ServedModel(new_target, ("a",), 1)))
+        scheduler.record_report(replica, LoadReport(model=ServedModel(new_target, ModelIdentity.parse("weights=a"), 1)))
         assert "".join(url for url in replicas if replicas[url].is_up) == expected
 
 
@@ -218,8 +219,22 @@ def test_image_encoders_are_compared_only_among_the_replicas_that_have_one():
     scheduler = Rig(a=1, b=1, c=1).scheduler
     replicas = scheduler.replicas
     for started_s, (replica, encoder) in enumerate(zip(replicas.values(), (None, "x", "y"), strict=True)):
-        scheduler.record_report(replica, LoadReport(model=ServedModel("chat", ("z",), started_s, encoder)))
+        identity = ModelIdentity.of({WEIGHTS: "z", ENCODER: encoder})
+        scheduler.record_report(replica, LoadReport(model=ServedModel("chat", identity, started_s)))
     assert [url for url in replicas if replicas[url].is_up] == ["a", "b"]
+
+
+@pytest.mark.parametrize("part", PARTS, ids=lambda part: part.name)
+@pytest.mark.parametrize("has_own_template", [False, True])
+def test_any_part_outvotes_a_replica_unless_its_options_ask_for_the_difference(part, has_own_template):
+    scheduler = Rig(a=1, b=1).scheduler
+    first, second = scheduler.replicas.values()
+    identity = ModelIdentity.of(dict.fromkeys(PARTS, "same"))
+    options = {TEMPLATE.name: "chat_template_file=own"} if has_own_template else {}
+    scheduler.record_report(first, LoadReport(model=ServedModel("chat", identity, 0)))
+    scheduler.record_report(second, LoadReport(model=ServedModel("chat", identity.replacing({part: "x"}), 1, options)))
+    assert first.is_up
+    assert second.outvoted_part == (None if has_own_template and part is TEMPLATE else part)
 
 
 def read(fields, **headers):

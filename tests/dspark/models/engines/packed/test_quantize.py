@@ -21,7 +21,7 @@ from dspark.startup.settings import DecodingOptions, ModelOptions
 from dspark.startup.settings.verifier import VerifierOptions
 from dspark.targets.loading import PACKED, PACKED16, load_for_serving
 from dspark.targets.source import GgufSource, open_target
-from dspark_spark.http import fingerprint
+from dspark_spark.http.settings import digest_settings
 from tests.dspark.models.stored import from_tensor
 
 needs_library = pytest.mark.skipif(step_library.library() is None, reason="the compiled pass is not built")
@@ -78,7 +78,7 @@ def test_the_fingerprint_names_the_format(source: TargetSource, option, formats)
             machine, VerifierOptions(decoding=DecodingOptions('{"num_speculative_tokens": 0}'))
         ).facts
         assert facts[option] == how
-        seen.add(fingerprint("1", facts))
+        seen.add(digest_settings(facts))
     assert len(seen) == 3
 
 
