@@ -62,6 +62,8 @@ class InProcessReply:
     status: int
     body: dict[str, Any]
     ignored_fields: str
+    identity: str = ""
+    """The text of the `ModelIdentity` of the model that has answered, if the server reports one."""
 
     @property
     def error_message(self) -> str:
@@ -118,7 +120,8 @@ class EngineClient:
 
         def deliver(message: Mapping[str, Any]) -> None:
             if message.get("id") in in_flight:
-                reply = InProcessReply(message["status"], json.loads(message["body"]), message["ignored"])
+                body = json.loads(message["body"])
+                reply = InProcessReply(message["status"], body, message["ignored"], message.get("identity", ""))
                 on_reply(in_flight[message["id"]].key, reply)
                 del in_flight[message["id"]]
 

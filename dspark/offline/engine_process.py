@@ -6,8 +6,9 @@ Requests go through the HTTP server's own ASGI application, so validation, defau
 over HTTP. Each message is a line of JSON, in which `body` is the text of an HTTP body:
 
 - Standard input receives the fields of `engine_client.InProcessRequest` with an `id`, and `{"cancel": [ids]}`.
-- Standard output sends `{"id", "status", "body", "ignored"}`, where `ignored` names the fields that had no effect. It
-  also sends `{"ready": true}`, unless that goes through `link`, the usual channel from a child to its parent.
+- Standard output sends `{"id", "status", "body", "ignored", "identity"}`, where `ignored` names the fields that had no
+  effect, and `identity` the model. It also sends `{"ready": true}`, unless that goes through `link`, the usual channel
+  from a child to its parent.
 
 The process ends on SIGTERM, or when the process `parent_pid` ends. It does not wait for EOF on its input, because the
 parent's forks keep the pipe open.
@@ -31,6 +32,7 @@ import typer
 from dspark.app import cli
 from dspark.app.options import aliases, command_line
 from dspark.errors import UserError
+from dspark.models import identity
 from dspark.process.children import child_processes, handover, link
 from dspark.process.health import event_loop_watch
 
@@ -189,10 +191,12 @@ async def _call_app(app: ASGIApp, request: Mapping[str, Any]) -> dict[str, objec
 
     await app(scope, request_messages.get, send)
     response_start, *body_messages = response_messages
+    response_headers = dict(response_start["headers"])
     return {
         "status": response_start["status"],
         "body": b"".join(part.get("body", b"") for part in body_messages).decode(),
-        "ignored": dict(response_start["headers"]).get(b"x-dspark-ignored-params", b"").decode(),
+        "ignored": response_headers.get(b"x-dspark-ignored-params", b"").decode(),
+        "identity": response_headers.get(identity.HEADER.encode(), b"").decode(),
     }
 
 

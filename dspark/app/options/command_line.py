@@ -155,6 +155,10 @@ def hint(context: Any, flag: str) -> str | None:
             if context.command.name == "worker" and flag[2:] in ("host", "port"):
                 sentence += "; a worker's address is --listen"
             return sentence
+    elif context.command.name == "run-batch":
+        server_options = options_of(context.parent.command.get_command(context, "serve"))
+        if server_flag := aliases.canonical_flag(flag, server_options):
+            return f"it belongs to `dspark serve`: write `{server_flag[2:]}: VALUE` into a --config file"
     visible_flags = [name for name, option in options_of(context.command).items() if not option.hidden]
     similar_flag = aliases.find_similar_flag(flag, visible_flags)
     return f"did you mean {similar_flag}?" if similar_flag else None

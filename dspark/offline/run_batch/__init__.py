@@ -2,7 +2,8 @@
 
 - `command` declares the command, and `job` runs it.
 - `input_file` reads the requests, and `output_file` appends the replies.
+- `model_guard` keeps the replies of two models out of one output.
 - `server_client` sends requests to a running server, as `EngineClient` does to a private engine.
 
-Nothing here knows a route. A line's path and body go to the server's own application, which validates and answers them.
+A line's path and body go to the server's own application, which validates and answers them.
 """

@@ -55,26 +55,22 @@ def run_batch(
         check_has_requests(source)
         if os.path.isfile(output_file) and output_file.samefile(input_file):
             raise UserError(f"--output-file {output_file} is the input: name another file")
-        with closing(OutputFile(output_file, _digest_engine(model, config))) as output:
+        with closing(OutputFile(output_file, "" if url else _digest_options(config))) as output:
             job = BatchFileJob(source, output)
-            if job.remaining_count:
-                with _connect(url, api_key_file) if url else _start_engine(model, config) as client:
-                    try:
-                        job.run(client)
-                    finally:
-                        console.note("\n".join(job.summarize()))
-            else:
-                console.note("\n".join(job.summarize()))
+            # Even a whole output is checked, since it may be that of the checkpoint before this one.
+            with _connect(url, api_key_file) if url else _start_engine(model, config) as client:
+                job.check_model(client)
+                try:
+                    job.run(client)
+                finally:
+                    console.note("\n".join(job.summarize()))
     raise typer.Exit(1 if job.failed_count or job.remaining_count else 0)
 
 
-def _digest_engine(model: str | None, config: Path | None) -> str:
-    """Return a hash of the model's location and the options, which a resumed run must share. A server has none."""
-    if not (model or config):
-        return ""
-    location = os.path.realpath(model) if model and os.path.exists(model) else model or ""
+def _digest_options(config: Path | None) -> str:
+    """Return a hash of the engine's options, which a resumed run must share. Number formats are among them."""
     options = config.read_bytes() if config and config.is_file() and os.access(config, os.R_OK) else b""
-    return hashlib.blake2b(os.fsencode(location) + options, digest_size=6).hexdigest()
+    return hashlib.blake2b(options, digest_size=6).hexdigest()
 
 
 @contextmanager

@@ -20,7 +20,11 @@ from dspark.errors import UserError
 type CustomId = str | int
 
 LINE_FORMAT = '{"custom_id": "1", "method": "POST", "url": "/v1/chat/completions", "body": {...}}'
-_ROUTE = re.compile(r"(/[\w-]+)+", re.ASCII)
+_ROUTE = re.compile(r"/?[\w-]+(/[\w-]+)*", re.ASCII)
+_ROUTE_WITHOUT_VERSION = re.compile(r"/((chat/)?completions|embeddings|responses|messages(/\w+)?|decisions|systemone)")
+"""The routes that exist only under /v1. Azure's batch files leave that out."""
+_CARRIAGE_RETURN_BETWEEN_OBJECTS = re.compile(r"(?<=\})[ \t]*\r\s*(?=\ufeff?\{)")
+"""The end of a line in a file without line feeds. No valid JSON has this, so any other carriage return is a space."""
 _UNDECODED_BYTE = re.compile("[\udc80-\udcff]")
 _STREAM_FIELDS = ("stream", "stream_options")
 """The fields that are left out of a body, because an output line holds a whole reply."""
@@ -37,8 +41,15 @@ class BatchLine:
     body: str = ""
     choices: int = 1
     """The number of completions that the request asks for (its `n`)."""
-    names_model: bool = False
+    model: str = ""
+    """The request's `model`, if it names one."""
     problem: str | None = None
+
+    @property
+    def route(self) -> str:
+        """The server's path for the line's `path`, which may lack its first slash or /v1."""
+        route = "/" + self.path.removeprefix("/")
+        return f"/v1{route}" if _ROUTE_WITHOUT_VERSION.fullmatch(route) else route
 
     @property
     def digest(self) -> str:
@@ -59,7 +70,7 @@ class InputFile:
         seen_ids: set[CustomId] = set()
         with _explaining_errors(self.path):
             self._text.seek(0)
-            for number, text in enumerate(self._text, 1):
+            for number, text in enumerate(_split_lines(self._text), 1):
                 if content := text.strip().lstrip("\ufeff"):  # concatenated files have byte order marks inside
                     yield _parse_line(number, content, seen_ids)
 
@@ -76,7 +87,13 @@ def open_input(path: Path) -> Iterator[InputFile]:
                 shutil.copyfileobj(pipe, file)
             file.seek(0)
             encoding = json.detect_encoding(file.read(4))
-        yield InputFile(path, stack.enter_context(io.TextIOWrapper(file, encoding, errors="surrogateescape")))
+        text = io.TextIOWrapper(file, encoding, errors="surrogateescape", newline="\n")
+        yield InputFile(path, stack.enter_context(text))
+
+
+def _split_lines(text: IO[str]) -> Iterator[str]:
+    for line in text:
+        yield from _CARRIAGE_RETURN_BETWEEN_OBJECTS.split(line) if "\r" in line.rstrip() else [line]
 
 
 @contextmanager
@@ -131,4 +148,4 @@ def _read_request(number: int, custom_id: CustomId, record: dict[str, Any]) -> B
         raise ValueError("body: give the request as a JSON object")
     fields = {name: value for name, value in body.items() if name not in _STREAM_FIELDS}
     choices = max(body["n"], 1) if isinstance(body.get("n"), int) else 1
-    return BatchLine(number, custom_id, path, json.dumps(fields), choices, names_model=bool(body.get("model")))
+    return BatchLine(number, custom_id, path, json.dumps(fields), choices, model=str(body.get("model") or ""))

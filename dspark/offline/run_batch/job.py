@@ -1,7 +1,7 @@
 """Runs one file of `dspark run-batch`: finds the lines that lack a reply, sends them, and reports the progress.
 
-The input and the output are JSON Lines in OpenAI's batch format. Each reply records a digest of its request, so a run
-can resume an earlier run, and notices if a line has changed since.
+The input and the output are JSON Lines in OpenAI's batch format. Each reply records a digest of its request and the
+identity of its model, so a run can resume an earlier run, and notices if a line or the model has changed since.
 """
 
 import sys
@@ -15,6 +15,7 @@ from dspark.app import console
 from dspark.errors import UserError
 from dspark.offline.engine_client import EngineClient, InProcessReply, InProcessRequest
 from dspark.offline.run_batch.input_file import LINE_FORMAT, BatchLine, CustomId, InputFile
+from dspark.offline.run_batch.model_guard import ModelGuard
 from dspark.offline.run_batch.output_file import OutputFile
 from dspark.offline.run_batch.server_client import ServerClient
 from dspark.process.output import live_line
@@ -49,24 +50,25 @@ class BatchFileJob:
         self._output = output
         self._pending_ids: set[CustomId] = set()
         self._skipped_count = 0
-        self._default_model: object = None
-        """The model that has answered the lines that name none."""
+        self._model_guard = ModelGuard(output)
         answered = output.read_answered()
         for line in source.read_lines():
             self.line_count += 1
             if line.custom_id is None:
                 continue
-            if line.custom_id not in answered:
+            stored_reply = answered.pop(line.custom_id, None)
+            if stored_reply is None:
                 self._pending_ids.add(line.custom_id)
-            elif answered[line.custom_id].digest in (line.digest, None):  # None: another program wrote the reply
+            elif stored_reply.digest == line.digest:
                 self._skipped_count += 1
-                if not line.names_model:
-                    self._default_model = self._default_model or answered[line.custom_id].model
+                self._model_guard.add_stored(stored_reply, line)
             else:
                 raise UserError(
                     f"{output.path} has the reply to another request with the custom_id {line.custom_id!r} than line "
                     f"{line.number} of {source.path}: remove that reply, or name another --output-file"
                 )
+        for stored_reply in answered.values():  # those of another input
+            self._model_guard.add_stored(stored_reply, None)
         self._ended_count = 0
         self._first_error: str | None = None
         self._in_flight: dict[int, BatchLine] = {}
@@ -76,6 +78,10 @@ class BatchFileJob:
     @property
     def remaining_count(self) -> int:
         return self.line_count - self._skipped_count - self._ended_count
+
+    def check_model(self, client: EngineClient | ServerClient) -> None:
+        """Raise UserError unless the stored replies are from the model that answers now."""
+        self._model_guard.check_server(client, has_pending_lines=bool(self._pending_ids))
 
     def run(self, client: EngineClient | ServerClient) -> None:
         """Send the pending lines, and append each reply as it ends."""
@@ -102,7 +108,7 @@ class BatchFileJob:
                 continue
             if line.problem is None:
                 self._in_flight[line.number] = line
-                yield line.number, InProcessRequest(line.path, line.body, line.choices)
+                yield line.number, InProcessRequest(line.route, line.body, line.choices)
             else:
                 self._output.append_problem(line)
                 self._count_ended(line.problem)
@@ -111,13 +117,7 @@ class BatchFileJob:
         line = self._in_flight.pop(number, None)
         if line is None:  # `exchange` repeats a delivery that Ctrl-C has interrupted
             return
-        if not line.names_model and (model := reply.body.get("model")):
-            self._default_model = self._default_model or model
-            if model != self._default_model:
-                raise UserError(
-                    f"{self._output.path} has replies of the model {self._default_model!r}, but {model!r} now answers: "
-                    "serve the first model again, or name another --output-file"
-                )
+        self._model_guard.check_reply(line, reply)
         self._output.append_reply(line, reply)
         self._ignored_fields.update(reply.ignored_fields.replace(",", " ").split())
         self._count_ended(None if reply.status == HTTPStatus.OK else f"line {number}: {reply.error_message}")

@@ -11,11 +11,13 @@ import queue
 import threading
 import time
 from collections.abc import Callable, Iterable
+from copy import replace
 from http import HTTPStatus
 from http.client import HTTPException
 
 from dspark.app import console
 from dspark.errors import UserError
+from dspark.models import identity
 from dspark.offline.engine_client import InFlight, InProcessReply, InProcessRequest, has_room
 from dspark.process import http_client
 from dspark.system.processes import SIGNAL_POLL_INTERVAL_S
@@ -123,7 +125,8 @@ class ServerClient:
             if answer.status == HTTPStatus.UNAUTHORIZED:
                 problem = "does not know this API key" if self._headers else "asks for an API key"
                 raise UserError(f"{self._url} {problem}: give one with --api-key-file or DSPARK_API_KEY")
-            return _read_reply(answer.status, answer.read(), answer.headers.get("x-dspark-ignored-params", ""))
+            reply = _read_reply(answer.status, answer.read(), answer.headers.get("x-dspark-ignored-params", ""))
+            return replace(reply, identity=answer.headers.get(identity.HEADER, ""))
 
 
 def _read_reply(status: int, raw: bytes, ignored_fields: str) -> InProcessReply:

@@ -6,7 +6,7 @@ import subprocess
 import sys
 import threading
 import tracemalloc
-from contextlib import closing, nullcontext
+from contextlib import closing, nullcontext, suppress
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
@@ -17,10 +17,12 @@ from typer.testing import CliRunner
 from dspark import LLM
 from dspark.app.cli import app
 from dspark.errors import UserError
+from dspark.models import identity
 from dspark.offline.run_batch import command, output_file, server_client
 from dspark.offline.run_batch.input_file import BatchLine, open_input
 from dspark.offline.run_batch.job import BatchFileJob
 from dspark.offline.run_batch.output_file import OutputFile
+from dspark_spark.http.settings import fingerprint
 from tests.e2e.embeddings.models import write_bert
 from tests.support.processes import wait_until
 
@@ -33,16 +35,26 @@ class EchoHandler(BaseHTTPRequestHandler):
 
     def do_POST(self):
         body = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
+        if self.path == "/tokenize" or body == {"prompt": "a", "max_tokens": 1}:  # the client asks for the model
+            self._answer(self.server.probe_status, {"system_fingerprint": self.server.fingerprint}, body)
+            return
+        self.server.paths.append(self.path)
         self.server.received.append(body)
+        if self.server.next_identities:
+            self.server.identities[None] = self.server.next_identities.pop(0)
+        body = body | self.server.further_fields
         if self.server.models:
             body = body | {"model": self.server.models.pop(0)}
         status = self.server.statuses.pop(0) if self.server.statuses else body.get("status", 200)
         if status is not None:
-            self._answer(status, body if status == 200 else {"error": {"message": "refused", "code": "no"}})
+            self._answer(status, body if status == 200 else {"error": {"message": "refused", "code": "no"}}, body)
 
-    def _answer(self, status, body):
+    def _answer(self, status, body, request=None):
         is_allowed = self.headers.get("Authorization") == self.server.authorization
         self.send_response(status if is_allowed else 401)
+        identities = self.server.identities
+        if text := identities.get((request or {}).get("model"), identities.get(None)):
+            self.send_header(identity.HEADER, text)
         self.end_headers()
         self.wfile.write(json.dumps(body).encode())
 
@@ -57,6 +69,12 @@ def server(monkeypatch):
         echo.received = []
         echo.statuses = []
         echo.models = []
+        echo.paths = []
+        echo.identities = {}
+        echo.next_identities = []
+        echo.further_fields = {}
+        echo.fingerprint = None
+        echo.probe_status = 200
         echo.health_status = 200
         echo.authorization = None
         threading.Thread(target=echo.serve_forever, args=(0.01,), daemon=True).start()
@@ -108,7 +126,7 @@ def test_a_file_is_read_as_any_editor_saves_it(run, output, encoding, line_end):
         ("[1]", None, "line 2: it is not a JSON object"),
         ('{"url": "/tokenize", "body": {}}', None, "line 2: custom_id: give"),
         (make_line("a"), None, "line 2: custom_id: an earlier line has 'a'"),
-        (make_line("b", url="v1/completions"), "b", "line 2: url:"),
+        (make_line("b", url="http://host/v1/completions"), "b", "line 2: url:"),
         (make_line("b").replace("POST", "GET"), "b", "line 2: method:"),
         (make_line("b").replace("{}", '"hello"'), "b", "line 2: body:"),
         (make_line("b", prompt="caf\udce9"), "b", "line 2: it has bytes that are not UTF-8"),
@@ -154,8 +172,8 @@ def test_the_reply_to_another_request_of_the_same_id_is_not_taken(run):
         run(make_line("a", prompt="two"))
 
 
-@pytest.mark.parametrize(("model", "options"), [("other", "pooling: mean"), ("first", "pooling: cls")])
-def test_the_replies_of_another_model_or_config_are_not_taken(server, tmp_path, output, monkeypatch, model, options):
+def test_the_replies_of_another_config_are_not_taken(server, tmp_path, output, monkeypatch):
+    server.identities[None] = "weights=a"
     client = server_client.ServerClient(f"127.0.0.1:{server.server_port}", None)
     monkeypatch.setattr(command, "_start_engine", lambda model, config: nullcontext(client))
     source, config = tmp_path / "in.jsonl", tmp_path / "config.yaml"
@@ -165,17 +183,115 @@ def test_the_replies_of_another_model_or_config_are_not_taken(server, tmp_path, 
         config.write_text(options)
         command.run_batch(source, output, model, config)
 
-    for _ in range(2):
+    for model in ("first", "first, moved to another folder"):
         with pytest.raises(typer.Exit) as ending:
-            run_with("first", "pooling: mean")
+            run_with(model, "quantization: none")
         assert ending.value.exit_code == 0
-    with pytest.raises(UserError, match="of another --model or --config"):
-        run_with(model, options)
+    with pytest.raises(UserError, match="of another --config"):
+        run_with("first", "quantization: int8")
     assert len(server.received) == 1
     source.write_text(make_line("a") + "\n" + make_line("b"))
     with pytest.raises(typer.Exit):
         command.run_batch(source, output, url=f"127.0.0.1:{server.server_port}")
     assert read_ids(output) == ["a", "b"]
+
+
+@pytest.mark.parametrize("fields", [{}, {"model": "named"}], ids=["no name", "a name"])
+@pytest.mark.parametrize("next_ids", ["a", "ab"], ids=["whole", "half done"])
+def test_a_run_sends_nothing_to_another_model_than_the_outputs(run, server, output, fields, next_ids):
+    server.identities[None] = "weights=a,tokenizer=a"
+    assert run(make_line("a", **fields)) == 0
+    saved = output.read_bytes()
+    server.identities[None] = "weights=a,tokenizer=b"
+    with pytest.raises(UserError, match="their tokenizers differ"):
+        run(*(make_line(name, **fields) for name in next_ids))
+    assert output.read_bytes() == saved
+    assert len(server.received) == 1
+
+
+def test_a_model_that_changes_during_a_run_gets_no_reply_stored(run, server, output, monkeypatch):
+    monkeypatch.setattr(server_client, "has_room", lambda in_flight, request: False)
+    server.next_identities += ["weights=a", "weights=b"]
+    with pytest.raises(UserError, match="their weights differ"):
+        run(make_line("a"), make_line("b"))
+    assert read_ids(output) == ["a"]
+
+
+@pytest.mark.parametrize("probe_status", [200, 404])
+@pytest.mark.parametrize(("first", "second"), [("weights=a", ""), ("", "weights=a")])
+def test_replies_with_and_without_an_identity_are_not_mixed(run, server, output, first, second, probe_status):
+    server.identities[None] = first
+    assert run(make_line("a")) == 0
+    server.identities[None] = second
+    server.probe_status = probe_status
+    with pytest.raises(UserError, match="cannot be shown to be from the model"):
+        run(make_line("a"), make_line("b"))
+    assert read_ids(output) == ["a"]
+
+
+@pytest.mark.parametrize("is_same_model", [True, False])
+@pytest.mark.parametrize("field", ["system_fingerprint", "data"])
+def test_a_reply_without_an_identity_is_told_by_its_fingerprint_or_vectors(run, server, output, field, is_same_model):
+    stored_value = {"system_fingerprint": "dspark-0.10.0-aaa", "data": [0.5]}[field]
+    server.further_fields = {field: stored_value}
+    assert run(make_line("a")) == 0
+    server.identities[None] = "weights=a"
+    model = identity.ModelIdentity.parse("weights=a")
+    server.fingerprint = fingerprint("0.11.0", model, "aaa" if is_same_model else "bbb")
+    server.further_fields = {"data": [0.5 if is_same_model else 0.25]}
+    with nullcontext() if is_same_model else pytest.raises(UserError, match="cannot be shown"):
+        run(make_line("a"), make_line("b"))
+    assert read_ids(output) == (["a", "b"] if is_same_model else ["a"])
+
+
+@pytest.mark.parametrize("custom_id", ["a", "another"])
+def test_another_programs_replies_are_neither_taken_nor_changed(run, output, custom_id):
+    response = {"status_code": 200, "body": {}}
+    content = json.dumps({"id": "vllm-1", "custom_id": custom_id, "response": response, "error": None})
+    output.write_text(content)
+    with pytest.raises(UserError, match="line 1 is another program's reply"):
+        run(make_line("a"))
+    assert output.read_text() == content
+
+
+@pytest.mark.parametrize("line_end", ["\r", "\r\n", "\u2028", " ", ""])
+@pytest.mark.parametrize("saved_ids", ["a", "ab"])
+def test_no_line_end_erases_a_reply(run, server, output, line_end, saved_ids):
+    run(*map(make_line, saved_ids))
+    saved = output.read_bytes().replace(b"\n", line_end.encode())
+    output.write_bytes(saved)
+    with suppress(UserError):
+        run(*map(make_line, "abc"))
+    assert output.read_bytes().startswith(saved)
+    if "\r" in line_end:
+        assert read_ids(output) == ["a", "b", "c"]
+        assert len(server.received) == 3
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-16"])
+def test_a_carriage_return_within_a_line_is_a_space(run, output, encoding):
+    assert run(make_line("a").replace(", ", ",\r"), make_line("b"), encoding=encoding) == 0
+    assert read_ids(output) == ["a", "b"]
+
+
+@pytest.mark.parametrize(
+    ("url", "path"),
+    [
+        ("/chat/completions", "/v1/chat/completions"),
+        ("embeddings", "/v1/embeddings"),
+        ("v1/rerank", "/v1/rerank"),
+        ("infill", "/infill"),
+    ],
+)
+def test_a_url_may_lack_its_version_or_first_slash(run, server, url, path):
+    assert run(make_line("a", url)) == 0
+    assert server.paths == [path]
+
+
+def test_an_option_of_the_server_is_sent_to_the_config():
+    result = CliRunner().invoke(app, ["run-batch", "-i", "in", "-o", "out", "--max-model-len", "256"])
+    assert result.exit_code == 2
+    assert "`max-context: VALUE` into a --config file" in " ".join(result.output.split())
 
 
 @pytest.mark.parametrize("is_resumed", [True, False])
@@ -192,7 +308,8 @@ def test_lines_that_name_no_model_are_all_answered_by_the_same(run, server, outp
     assert read_ids(output) == ["a", "b"]
 
 
-def test_lines_may_name_different_models(run):
+def test_lines_may_name_different_models(run, server):
+    server.identities = {"first": "weights=a", "other": "weights=b"}
     lines = [make_line("a", model="first"), make_line("b", model="other")]
     assert run(lines[0]) == 0
     assert run(*lines) == 0
@@ -204,16 +321,6 @@ def test_a_dash_is_not_taken_as_the_name_of_the_output(server, tmp_path, monkeyp
     with pytest.raises(UserError, match="name a file"):
         command.run_batch(Path("in.jsonl"), Path("-"), url=f"127.0.0.1:{server.server_port}")
     assert not Path("-").exists()
-
-
-def test_a_model_is_known_by_the_place_that_its_path_leads_to(tmp_path):
-    link = tmp_path / "link"
-    link.symlink_to(tmp_path)
-    before = command._digest_engine(str(link), None)
-    assert command._digest_engine(f"{link}/", None) == before
-    link.unlink()
-    link.symlink_to(tmp_path.parent)
-    assert command._digest_engine(str(link), None) != before
 
 
 @pytest.mark.parametrize("is_replaced", [False, True])
@@ -374,9 +481,10 @@ def test_a_batch_that_is_killed_twice_ends_with_each_id_once(packed_pair, tmp_pa
 def test_an_embedding_model_answers_a_batch_but_is_no_llm(tmp_path, output):
     model = write_bert(tmp_path / "bert.gguf")
     source = tmp_path / "in.jsonl"
-    source.write_text(make_line("a", "/v1/embeddings", input=["a", "b"]))
+    source.write_text(make_line("a", "/v1/embeddings", input=["a", "b"], model=str(model)))
     result = CliRunner().invoke(app, ["run-batch", "-i", str(source), "-o", str(output), "--model", str(model)])
     assert result.exit_code == 0, result.output
     assert len(read_replies(output)[0]["response"]["body"]["data"]) == 2
+    assert "weights=" in read_replies(output)[0]["model_identity"]
     with pytest.raises(ValueError, match="generates no text"):
         LLM(model)
