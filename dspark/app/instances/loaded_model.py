@@ -6,6 +6,7 @@ keeps the model's files is no change. Nothing here asks the hub.
 """
 
 import json
+from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
@@ -36,7 +37,7 @@ def is_outdated(instance: registry.ServerInstance) -> bool:
     return has_changed and is_still_on_disk
 
 
-def _stamp_files(target: str) -> dict[str, list[int] | None]:
+def _stamp_files(target: str) -> dict[str, object]:
     from dspark.hub import model_names
 
     resolved = model_names.resolve_stored(target)
@@ -44,7 +45,14 @@ def _stamp_files(target: str) -> dict[str, list[int] | None]:
     return stamp_model_files(path, resolved.name) if path else {}
 
 
-def stamp_model_files(path: Path, target: str = "") -> dict[str, list[int] | None]:
+def _read_size_and_mtime(file: Path) -> list[int]:
+    status = file.stat()
+    return [status.st_size, status.st_mtime_ns]  # a list, so that it equals its copy from JSON
+
+
+def stamp_model_files(
+    path: Path, target: str = "", read_stamp: Callable[[Path], object] = _read_size_and_mtime
+) -> dict[str, object]:
     """Return a stamp for each file that the model has on disk, and None for each optional file that it lacks.
 
     If `target` names an Ollama model, its manifest is stamped too, since `ollama create` may change only that file.
@@ -54,15 +62,9 @@ def stamp_model_files(path: Path, target: str = "") -> dict[str, list[int] | Non
 
     if path.is_dir():
         names = [*hub.METADATA_FILES, *(file.name for file in visible_files(path, "*.safetensors"))]
-        return {name: _stamp(path / name) for name in names}
-    stamps = {name: _stamp(path.with_name(name)) for name in gguf_files(path.name)}
-    if path.parent.name == "blobs" and (manifest := ollama.find_manifest_file(target)):
-        stamps["manifest"] = _stamp(manifest)
-    return stamps
-
-
-def _stamp(file: Path) -> list[int] | None:
-    if not file.is_file():
-        return None
-    status = file.stat()
-    return [status.st_size, status.st_mtime_ns]  # a list, so that it equals its copy from JSON
+        files = {name: path / name for name in names}
+    else:
+        files = {name: path.with_name(name) for name in gguf_files(path.name)}
+        if path.parent.name == "blobs" and (manifest := ollama.find_manifest_file(target)):
+            files["manifest"] = manifest
+    return {name: read_stamp(file) if file.is_file() else None for name, file in files.items()}

@@ -4,7 +4,10 @@
 loaded models from the `ModelPool`. A *refused* model is one that was found but cannot be served. A *section* is a
 model's entry in the --config file.
 
-Invariant: a loaded model keeps answering under its names when its files have vanished or can no longer be served.
+Invariants:
+
+- Each request looks at its model's files, so a model that has been replaced does not answer with its old weights.
+- A loaded model keeps answering under its names when its files have vanished, hang, or can no longer be served.
 """
 
 import asyncio
@@ -29,9 +32,13 @@ LIST_MAX_AGE_S = 5.0
 """The age up to which a listing is reused, since clients poll /v1/models."""
 DISK_TIMEOUT_S = 120.0
 """The longest wait for the disk, which may be a network share that has stopped answering."""
+LOADED_MODEL_TIMEOUT_S = 10.0
+"""The longest wait for the disk before a loaded model answers without a look at its files."""
 _MAX_REQUESTED_NAMES = 1024
 _DISK_THREADS = ThreadPoolExecutor(thread_name_prefix="dspark-catalog")
 """The threads that read the disk. A disk that hangs, or a flood of unknown names, must not block /metrics."""
+_LOADED_MODEL_THREADS = ThreadPoolExecutor(thread_name_prefix="dspark-loaded")
+"""The threads that look up the names of loaded models, which such a flood must not delay either."""
 
 
 class ModelCatalog:
@@ -49,6 +56,8 @@ class ModelCatalog:
         """Each model as it was last found on disk, by its name, unless that name was ambiguous."""
         self._model_name_by_requested_name: dict[str, str] = {}
         """The name of the model that each requested name last stood for, the most recent request last."""
+        self._overdue_lookups: dict[str, asyncio.Task[OfferedModel]] = {}
+        """The lookup that still waits for the disk, for each loaded model that has one."""
 
     async def list_models(self) -> list[OfferedModel]:
         """Return the models that can be served, the most recently used first, and embedding models last.
@@ -73,7 +82,10 @@ class ModelCatalog:
     async def look_up(self, name: str) -> OfferedModel:
         """Return the model that a client has named, as it is on disk now. Raises ApiError 400, 404 or 503."""
         try:
-            matches = await _read_disk(lambda: self.discovery.find(name))
+            if self.find_loaded(name):
+                matches = await _read_disk(lambda: self.discovery.find_for_loaded(name), _LOADED_MODEL_THREADS)
+            else:
+                matches = await _read_disk(lambda: self.discovery.find(name))
         except AmbiguousNameError as error:
             raise bad_request(str(error), "model", "model_ambiguous") from None
         servable = [model for model in matches if not model.is_refused]
@@ -98,10 +110,26 @@ class ModelCatalog:
         raise _explain_refusal(name, matches[0]) if matches else _explain_absence(name)
 
     async def look_up_for_request(self, name: str) -> OfferedModel:
-        """Return the same as `look_up`, but without waiting for the disk if a loaded model has exactly this name."""
+        """Return the same as `look_up`, unless the disk hangs and a loaded model has exactly this name."""
         loaded = self.find_loaded(name)
         latest = self._latest_versions.get(loaded.name) if loaded else None
-        return latest or await self.look_up(name)
+        if latest is None:
+            return await self.look_up(name)
+        if latest.name in self._overdue_lookups:
+            return latest
+        lookup = asyncio.create_task(self.look_up(name))
+        lookup.add_done_callback(lambda _: self._forget_lookup(latest.name, lookup))
+        await asyncio.wait([lookup], timeout=LOADED_MODEL_TIMEOUT_S)
+        if lookup.done():
+            return lookup.result()
+        self._overdue_lookups[latest.name] = lookup
+        return latest
+
+    def _forget_lookup(self, name: str, lookup: asyncio.Task[OfferedModel]) -> None:
+        if self._overdue_lookups.get(name) is lookup:
+            del self._overdue_lookups[name]
+        if not lookup.cancelled():
+            lookup.exception()  # asyncio would log an error that no request has waited for
 
     def find_server(self, model: OfferedModel) -> ModelServer | None:
         """Return the server of a loaded model, or None."""
@@ -147,16 +175,12 @@ class ModelCatalog:
         started_s = time.monotonic()
         self._listed_models = await _read_disk(lambda: _order_for_listing(self.discovery.scan()))
         self._scanned_at_s = started_s
-        # The next request for a loaded model whose files have changed then reloads it.
-        for name in [name for name, pooled in self._pool.models.items() if pooled.ready_server]:
-            with suppress(ApiError):
-                await self.look_up(name)
 
 
-async def _read_disk[Result](read: Callable[[], Result]) -> Result:
+async def _read_disk[Result](read: Callable[[], Result], threads: ThreadPoolExecutor = _DISK_THREADS) -> Result:
     try:
         async with asyncio.timeout(DISK_TIMEOUT_S):  # `wait_for` can lose the cancellation of a client that has left
-            return await asyncio.get_running_loop().run_in_executor(_DISK_THREADS, read)
+            return await asyncio.get_running_loop().run_in_executor(threads, read)
     except TimeoutError:
         message = f"the server's disk has not answered within {DISK_TIMEOUT_S:g} s; check the folders of its models"
         raise unavailable(message, "server_busy", 1) from None

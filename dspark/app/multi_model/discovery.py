@@ -6,8 +6,8 @@ Models come from three places, in this order of precedence:
 2. The *folder* --models-dir. Its names and the sections' names are the server's *own names*.
 3. With --all-models, the *stores*: the Hugging Face cache, Ollama and LM Studio. `model_names` resolves their names.
 
-A *refused* model is one that cannot be served. It keeps its name, so that clients learn why. A model's *stamps* are its
-files' sizes and modification times, by which a change is noticed.
+A *refused* model is one that cannot be served. It keeps its name, so that clients learn why. A model's *stamps* are the
+versions of the files that its identity is computed from, by which a change is noticed without reading them.
 
 Invariants:
 
@@ -24,7 +24,7 @@ from contextlib import suppress
 from copy import replace
 from pathlib import Path
 
-from dspark.app.instances import loaded_model
+from dspark.app.instances.loaded_model import stamp_model_files
 from dspark.app.multi_model.folder_models import FolderModels
 from dspark.app.multi_model.offered_model import OfferedModel as OfferedModel
 from dspark.app.multi_model.options import ModelSection, MultiModelOptions
@@ -34,6 +34,7 @@ from dspark.errors import UserError
 from dspark.hub import model_names
 from dspark.hub.model_names import AmbiguousNameError, ModelStore, ResolvedName
 from dspark.models.engines.llama_cpp import library
+from dspark.models.files.file_cache import FileVersion
 from dspark.process.installation import addons
 from dspark.startup.model_summary import ModelSummary, summarize
 
@@ -84,10 +85,18 @@ class ModelDiscovery:
         Raise AmbiguousNameError for a short name that fits several models.
         """
         self._refresh_if_llama_cpp_changed()
+        return self._find_with_stamps(name)
+
+    def find_for_loaded(self, name: str) -> list[OfferedModel]:
+        """Return the same as `find` for a loaded model, which saves each request the check of llama.cpp."""
+        models = self._find_with_stamps(name)
+        return self.find(name) if any(model.is_refused for model in models) else models
+
+    def _find_with_stamps(self, name: str) -> list[OfferedModel]:
         stamped_models = []
         for model in self._find_without_stamps(name):
             with suppress(OSError):  # it has just been deleted, or this user may not read it
-                stamps = None if model.is_refused else loaded_model.stamp_model_files(model.path, model.target)
+                stamps = None if model.is_refused else stamp_model_files(model.path, model.target, FileVersion.of)
                 stamped_models.append(replace(model, stamps=stamps))
         return stamped_models
 

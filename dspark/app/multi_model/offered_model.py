@@ -19,7 +19,7 @@ class OfferedModel:
     target: str
     path: Path = field(compare=False)
     stamps: object = None
-    """The sizes and modification times of its files, which tell versions apart. A listing leaves this None."""
+    """The `FileVersion` of each of its files, which tell versions apart. A listing leaves this None."""
     section: ModelSection | None = None  # its entry under `models:` in --config
     summary: ModelSummary = field(default_factory=ModelSummary, compare=False)
 

@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import os
 import shutil
 import threading
 from pathlib import Path
@@ -291,12 +292,26 @@ def test_rm_takes_latest_for_no_whole_repository(machine):
         removal.plan(["hf.co/acme/tiny-GGUF:latest"], inventory.list_items())
 
 
+@pytest.mark.parametrize("keeps_size_and_time", [False, True])
+async def test_the_next_request_after_a_replacement_is_not_for_the_loaded_files(machine, keeps_size_and_time):
+    path = put_gguf(machine.folder / "a.gguf")
+    gateway = machine.start()
+    await pretend_to_load(gateway, "a")
+    loaded = gateway.catalog.find_loaded("a")
+    assert await gateway.catalog.look_up_for_request("a") == loaded
+    successor = put_gguf(machine.folder / "next")
+    os.utime(successor, ns=(0, path.stat().st_mtime_ns if keeps_size_and_time else 0))
+    successor.replace(path)
+    assert await gateway.catalog.look_up_for_request("a") != loaded
+
+
 async def test_a_disk_that_hangs_holds_up_neither_a_loaded_model_nor_other_threads(machine, monkeypatch):
     path = put_gguf(machine.folder / "a.gguf")
     gateway = machine.start()
     await pretend_to_load(gateway, "a")
     is_back = threading.Event()
-    monkeypatch.setattr(gateway.catalog.discovery, "find", lambda _: is_back.wait() and [])
+    monkeypatch.setattr("dspark.app.multi_model.catalog.LOADED_MODEL_TIMEOUT_S", 0.01)
+    monkeypatch.setattr(gateway.catalog.discovery, "_find_with_stamps", lambda _: is_back.wait() and [])
     lookups = asyncio.gather(*(ask(gateway, f"unknown{number}") for number in range(40)))
     try:
         await asyncio.sleep(0)
