@@ -276,7 +276,7 @@ def test_curve_worker_refuses_a_client_without_keys_and_the_reverse(keys: Keys) 
 
 @pytest.mark.parametrize(
     ("content", "words"),
-    [(b"", "holds no key"), (b"# none\n", "holds no key"), (b"short", "no CURVE key"), (b"~" * 40, "no CURVE key")],
+    [(b"", "has no key"), (b"# none\n", "has no key"), (b"short", "no CURVE key"), (b"~" * 40, "no CURVE key")],
 )
 def test_curve_lists_that_cannot_be_used(keys: Keys, tmp_path: Path, content: bytes, words: str) -> None:
     listed = tmp_path / "allowed"

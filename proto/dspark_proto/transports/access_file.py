@@ -16,7 +16,7 @@ import time
 import weakref
 from collections.abc import Callable
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 from . import settings_files
 from .text_file import SettingsLine, TextFileError, decode, entries
@@ -63,7 +63,7 @@ class AccessFile[Key]:
         self._flaw = ""
         self._can_change = settings_files.can_reopen(path)
         self._refresh()
-        self._logged_state = (self._keys, "")
+        self._logged_state: tuple[tuple[Key, ...], str] = (self._keys, "")
         if self._can_change:
             _follow(self)
 
@@ -146,11 +146,11 @@ def _is_text(line: bytes, path: Path) -> bool:
     return True
 
 
-_followed_files: weakref.WeakSet[AccessFile[object]] = weakref.WeakSet()
+_followed_files: weakref.WeakSet[AccessFile[Any]] = weakref.WeakSet()
 _followed_files_lock = threading.Lock()
 
 
-def _follow(file: AccessFile[object]) -> None:
+def _follow(file: AccessFile[Any]) -> None:
     """Refresh a file in the background for as long as it is in use.
 
     Otherwise the grace would begin with the next client, who could use a key that was deleted hours ago.

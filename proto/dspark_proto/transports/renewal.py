@@ -3,6 +3,7 @@
 import logging
 from collections.abc import Callable, Sequence
 from pathlib import Path
+from typing import Any
 
 from .access_file import AccessFile, file_stamp
 from .base import TransportError
@@ -21,7 +22,7 @@ class AutoReloaded[Loaded]:
         self,
         paths: Sequence[Path],
         load: Callable[[], Loaded],
-        trusted: tuple[AccessFile[object], Callable[[], Loaded]] | None = None,
+        trusted: tuple[AccessFile[Any], Callable[[], Loaded]] | None = None,
     ) -> None:
         self._paths = paths
         self._load = load
