@@ -132,7 +132,8 @@ class OfflineBatch:
         if not entries:
             return
         token_ids = {token_id for token_id, _ in entries}
-        requests = ((token, InProcessRequest("/detokenize", encode({"tokens": [token]}))) for token in token_ids)
+        bodies = {token: encode({"tokens": [token], "skip_special_tokens": True}) for token in token_ids}
+        requests = ((token, InProcessRequest("/detokenize", body)) for token, body in bodies.items())
         replies: dict[int, InProcessReply] = {}
         self.engine.exchange(requests, replies.__setitem__)
         for token_id, logprob in entries:

@@ -17,7 +17,10 @@ VALIDATE_ONLY = "dspark.validate_only"
 """The ASGI scope key with which the Python API validates a request without running it. HTTP clients cannot set it."""
 
 EMBEDDINGS_PATH = "/v1/embeddings"
-RERANK_PATHS = ("/v1/rerank", "/v2/rerank", "/rerank")
+RANKING_PATHS = ("/v1/rerank", "/v2/rerank", "/rerank")
+SCORE_PATHS = ("/v1/score", "/score")
+RERANK_PATHS = (*RANKING_PATHS, *SCORE_PATHS)
+"""The routes of a reranker: those that sort documents, and those that score pairs in their given order."""
 DECISION_PATHS = ("/v1/decisions", "/v1/systemone")
 GENERATING_PATHS = ("/v1/chat/completions", "/v1/completions", "/v1/responses", "/v1/messages", "/infill")
 LANGUAGE_MODEL_PATHS = (
@@ -45,7 +48,7 @@ REFUSED_PATHS = {
 _REMEDIES = {
     ModelKind.LANGUAGE: "serve an embedding model",
     ModelKind.EMBEDDING: f"ask {EMBEDDINGS_PATH}",
-    ModelKind.CROSS_ENCODER: f"ask {RERANK_PATHS[0]}",
+    ModelKind.CROSS_ENCODER: f"ask {RANKING_PATHS[0]}",
 }
 
 

@@ -13,7 +13,7 @@ from starlette.responses import HTMLResponse, Response
 from starlette.routing import Route
 
 from dspark_spark.http import chunks, refusals, service
-from dspark_spark.http.admission import RERANK_PATHS
+from dspark_spark.http.admission import RANKING_PATHS, SCORE_PATHS
 from dspark_spark.http.anthropic.reply import MessageObject, TokenCount
 from dspark_spark.http.anthropic.request import CountRequest, MessageRequest
 from dspark_spark.http.decisions.reply import Decision, SystemOneDecision
@@ -22,13 +22,14 @@ from dspark_spark.http.docs_page import docs_page
 from dspark_spark.http.infill.reply import Infill
 from dspark_spark.http.infill.request import InfillRequest
 from dspark_spark.http.middleware import paths_without_key
-from dspark_spark.http.rerank.reply import Ranking
-from dspark_spark.http.rerank.request import RerankRequest
+from dspark_spark.http.rerank.reply import RankedText, Ranking, ScoreList
+from dspark_spark.http.rerank.request import RerankRequest, ScoreRequest
 from dspark_spark.http.responses.objects import ResponseObject
 from dspark_spark.http.responses.request import ResponseRequest
 from dspark_spark.http.settings import EndpointSettings
 from dspark_spark.requests import schema
 from dspark_spark.requests.errors import ANTHROPIC_PATH, ErrorBody, MessagesErrorBody, json_response
+from dspark_spark.requests.field_types import ClosedModel
 
 _JSON = "application/json"
 _SCHEMA_REF_PREFIX = "#/components/schemas/"
@@ -79,7 +80,7 @@ _ROUTE_SCHEMAS = {
         Infill, InfillRequest, {"input_prefix": "1 2", "input_suffix": " 5", "n_predict": 8}, refusals.INFILL
     ),
     "/v1/embeddings": _RouteSchema(
-        chunks.EmbeddingList, schema.EmbeddingRequest, {"input": _QUESTION}, refusals.EMBEDDINGS
+        chunks.EmbeddingList, schema.EmbeddingRequest, {"input": _QUESTION}, refusals.HARMLESS_IN_EMBEDDINGS
     ),
     "/v1/decisions": _RouteSchema(
         Decision,
@@ -94,8 +95,16 @@ _ROUTE_SCHEMAS = {
         refusals.SYSTEM_ONE,
     ),
     **dict.fromkeys(
-        RERANK_PATHS,
-        _RouteSchema(Ranking, RerankRequest, {"query": _QUESTION, "documents": ["Rome", "Paris"]}, refusals.RERANK),
+        RANKING_PATHS,
+        _RouteSchema(
+            Ranking | list[RankedText],
+            RerankRequest,
+            {"query": _QUESTION, "documents": ["Rome", "Paris"]},
+            refusals.HARMLESS_IN_RERANK,
+        ),
+    ),
+    **dict.fromkeys(
+        SCORE_PATHS, _RouteSchema(ScoreList, ScoreRequest, {"queries": _QUESTION, "documents": ["Rome", "Paris"]})
     ),
     "/tokenizer_info": _RouteSchema(service.TokenizerInfo),
     "/props": _RouteSchema(service.Properties),
@@ -168,6 +177,8 @@ def _request_schemas(route_schemas: Sequence[_RouteSchema]) -> dict[str, Any]:
             name: {"enum": [*neutral, None], "description": "not supported: any other value is refused"}
             for name, neutral in refused_fields.items()
         }
+        if issubclass(model, ClosedModel):
+            schemas[model.__name__]["additionalProperties"] = {"enum": [None, "", [], {}]}
     return schemas
 
 

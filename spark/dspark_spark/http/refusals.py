@@ -2,7 +2,8 @@
 
 They get a 400, because a client would not notice that a sampler or a system prompt was silently ignored. Null is
 accepted, and so are a field's *neutral* values, which have no effect, such as a `length_penalty` of 1. Each table maps
-a field to those values, so `()` accepts only null. An unknown field that is in no table is ignored.
+a field to those values, so `()` accepts only null. An unknown field that is in no table is ignored, except by the
+routes for embeddings and reranking, whose requests are a `ClosedModel`.
 """
 
 from collections.abc import Mapping
@@ -146,23 +147,16 @@ COUNT_TOKENS = {name: neutral for name, neutral in MESSAGES.items() if name != "
 """Anthropic's API documents that a count ignores `compaction`."""
 TOKENIZE = {name: neutral for name, neutral in CHAT.items() if name != "prompt"}
 DETOKENIZE: dict[str, Neutral] = {"skip_special_tokens": (True,)}
-_EMBEDDING_PREFIXES = ("input_type", "task", "task_type", "prompt_name", "instruction")
-"""The fields by which other servers are asked to put a prefix before each text."""
-EMBEDDINGS: dict[str, Neutral] = {
-    **dict.fromkeys((*_EMBEDDING_PREFIXES, "messages", "lora", "lora_path", *_MEDIA_FIELDS), _EMPTY),
-    **dict.fromkeys(("normalize", "use_activation"), (True,)),
-    **dict.fromkeys(("embed_dtype", "output_dtype"), ("float32", "float")),
-    "embd_normalize": (2,),
+
+# The routes for search refuse every field that they do not know. These tables only let harmless values through.
+HARMLESS_IN_EMBEDDINGS: dict[str, Neutral] = {
+    **dict.fromkeys(("embed_dtype", "output_dtype", "embedding_type"), ("float32", "float")),
     "endianness": ("native", "little"),
-    "output_dimension": (),
+    "modality": ("text",),
+    "late_chunking": (False,),
 }
-RERANK: dict[str, Neutral] = {
-    **dict.fromkeys(("max_chunks_per_doc", "max_tokens_per_query", "relevant_spans"), ()),
-    **dict.fromkeys(("chat_template_kwargs", "lora", "lora_path", *_MEDIA_FIELDS), _EMPTY),
-    **dict.fromkeys(("normalize", "use_activation"), (True,)),
-    "rank_fields": (["text"], []),
-    "raw_scores": (False,),
-}
+HARMLESS_IN_RERANK: dict[str, Neutral] = {"rank_fields": (["text"], []), "return_embeddings": (False,)}
+
 DECISIONS: dict[str, Neutral] = {
     **dict.fromkeys(("chat_template_kwargs", "lora", "lora_path", "files", "audio", *_MEDIA_FIELDS), _EMPTY),
     "instructions": _EMPTY,
@@ -184,13 +178,10 @@ _REMEDIES = {
     **dict.fromkeys(("system", "instructions"), "send the text as a message with the role system, or in the prompt"),
     **dict.fromkeys(("text", "output_config", "output_format", "format"), "ask for a format with response_format"),
     **dict.fromkeys(("lora", "lora_path"), "merge the adapter into the model, and serve that"),
-    **dict.fromkeys(_EMBEDDING_PREFIXES, "begin each text with the prefix that the model's card names"),
     **dict.fromkeys(_PARAMETER_OBJECTS, "give each of them as a field of its own, such as temperature"),
     "mcp_servers": "call the MCP servers from the client, and list their functions in tools",
     "compaction": "ask the model for a summary in a message",
-    "max_chunks_per_doc": "split long documents yourself, or have them cut with max_tokens_per_doc",
     "rank_fields": "send each document as one text",
-    "output_dimension": "this route calls it dimensions",
 }
 
 

@@ -5,12 +5,12 @@ description says what it accepts, and an invalid value gets the error "give <des
 """
 
 import json
-from typing import Annotated, Any, Literal
+from typing import Annotated, Any, ClassVar, Literal, Self
 
 from pydantic import AfterValidator, BaseModel, BeforeValidator, ConfigDict, Field, SkipValidation, model_validator
 
 from dspark_spark.requests import preparation
-from dspark_spark.requests.errors import bad_request
+from dspark_spark.requests.errors import bad_request, unsupported_parameter
 
 NAME = r"[A-Za-z0-9_.:/-]{1,128}"
 """The pattern of a function's name. None of its characters needs an escape in JSON."""
@@ -149,3 +149,28 @@ class StrictModel(BaseModel):
             message = f"an object of the request has {len(raw_value)} fields, and may have {MAX_FIELDS}; send fewer"
             raise bad_request(message, None, "too_many_parts")
         return raw_value
+
+
+class ClosedModel(StrictModel):
+    """A request that refuses every unknown field with a value, since any of them might be meant to change the answer.
+
+    Null and empty values ask for nothing. False and 0 do, as in `normalized: false`.
+    """
+
+    advice: ClassVar[str]
+    """The end of the refusal, which says how to do without the field."""
+
+    @model_validator(mode="after")
+    def _refuse_unknown_fields(self) -> Self:
+        for name, value in (self.model_extra or {}).items():
+            if value not in (None, "", [], {}):
+                raise unsupported_parameter(name, remedy=f"remove it; {self.advice}")
+        return self
+
+
+def require_agreement(**value_by_field: bool | None) -> bool | None:
+    """Return the value that several APIs' fields give to one switch, or None. Raises ApiError 400 if they disagree."""
+    given = {name: value for name, value in value_by_field.items() if value is not None}
+    if len(set(given.values())) > 1:
+        raise bad_request(f"{' and '.join(given)} contradict each other; send only one", next(iter(given)))
+    return next(iter(given.values()), None)

@@ -21,8 +21,9 @@ from dspark_spark.requests.field_types import (
     WHOLE,
     BudgetOrZero,
     CacheSalt,
+    ClosedModel,
+    Count,
     ModelName,
-    Positive,
     Priority,
     ReasoningTokens,
     StrictModel,
@@ -32,6 +33,7 @@ from dspark_spark.requests.field_types import (
     TopCount,
     at_most,
     optional,
+    require_agreement,
 )
 from dspark_spark.requests.generation_fields import ChoiceFields
 
@@ -107,28 +109,51 @@ class DetokenizeRequest(StrictModel):
     tokens: Annotated[list[TokenId], at_most(MAX_IDS), Field(description=f"a list of at most {MAX_IDS} token ids")]
 
 
-class EmbeddingRequest(StrictModel):
-    """Body of POST /v1/embeddings. `user` is accepted without effect."""
+class LabelFields(StrictModel):
+    """What the routes for decisions and for search all accept."""
 
     model: ModelName | None = optional(MODEL)
+    priority: Priority = None
+    cache_salt: CacheSalt = None
+
+
+class SearchFields(LabelFields, ClosedModel):
+    """What the routes for embeddings and for reranking all accept. The fields declared here have no effect."""
+
+    user: Text = None
+    request_id: Text = None
+    drop_params: Switch = None  # RAGFlow always sends it, in case the server is LiteLLM's proxy
+
+
+class EmbeddingRequest(SearchFields):
+    """Body of POST /v1/embeddings."""
+
+    advice = 'if the model needs a prefix such as "query: ", begin each text with it; /docs lists the fields'
+
     # `http/embeddings/inputs.py` checks it, and names the element that is wrong.
     input: Annotated[
         SkipValidation[str | list[int] | list[str | list[int]]],
         Field(description="a string, a list of strings, or token ids"),
     ]
     encoding_format: Literal["float", "base64"] | None = optional('"float" or "base64"')
-    dimensions: Annotated[Positive, WHOLE] | None = optional("a positive integer, at most the model's own size")
+    dimensions: Annotated[Count, WHOLE] | None = optional(
+        "a positive integer, at most the model's own size, or 0 for all"
+    )
     truncate_prompt_tokens: Annotated[int, Field(ge=-1), WHOLE] | None = optional(
         "how many tokens of each input to keep, or -1 for as many as fit"
     )
     truncation_side: Literal["left", "right"] | None = optional('"right" to cut the end, or "left" the beginning')
     add_special_tokens: Switch = None
-    user: Text = None
+    normalize: Switch = None
+    normalized: Switch = None
+    use_activation: Switch = None
+    embd_normalize: Literal[-1, 2] | None = optional("2 for vectors of length 1, or -1 for unscaled ones")
 
-
-class LabelFields(StrictModel):
-    """What the routes for decisions and for reranking all accept."""
-
-    model: ModelName | None = optional(MODEL)
-    priority: Priority = None
-    cache_salt: CacheSalt = None
+    def read_normalization(self) -> bool | None:
+        """Return whether the vectors are to have length 1, or None to leave it to the model. Raises ApiError 400."""
+        return require_agreement(
+            normalize=self.normalize,
+            normalized=self.normalized,
+            use_activation=self.use_activation,
+            embd_normalize=None if self.embd_normalize is None else self.embd_normalize == 2,
+        )

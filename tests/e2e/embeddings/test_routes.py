@@ -93,14 +93,42 @@ async def test_every_form_of_input_and_output():
                 "model": "tiny",
                 "usage": {"prompt_tokens": 4, "total_tokens": 4},
             }
-        answer = await rig.ask(["\3abc", [0], [4, 0, 0]], dimensions=2, encoding_format="base64", color="red")
+        answer = await rig.ask(["\3abc", [0], [4, 0, 0]], dimensions=2, encoding_format="base64", priority=1)
         vectors = [np.frombuffer(base64.b64decode(one["embedding"]), "<f4") for one in answer.json()["data"]]
         np.testing.assert_allclose(vectors, [[0.6, 0.8], [0, 1], [0.8, 0.6]], rtol=1e-6)
-        assert answer.headers["x-dspark-ignored-params"] == "color"
+        assert answer.headers["x-dspark-ignored-params"] == "priority"
         assert (await rig.ask([0], dimensions=1)).json()["data"][0]["embedding"] == [0]
         metrics = (await rig.client.get("/metrics")).text
         assert "dspark:prompt_tokens_total 25.0" in metrics
         assert 'dspark:request_success_total{finished_reason="stop"} 6.0' in metrics
+
+
+async def test_harmless_fields_change_nothing_and_normalisation_is_obeyed():
+    async def embed(**fields):
+        return (await rig.ask("\3abc", **fields)).raise_for_status().json()["data"][0]["embedding"]
+
+    harmless = {"dimensions": 0, "modality": "text", "embedding_type": "float", "drop_params": True, "task": None}
+    async with serving() as rig:
+        assert await embed(**harmless) == pytest.approx([3 / 13, 4 / 13, 12 / 13])
+        for fields in ({"normalize": False}, {"normalized": False}, {"use_activation": False}, {"embd_normalize": -1}):
+            assert await embed(**fields) == [3, 4, 12]
+        rig.engine.is_normalized = False
+        assert await embed() == [3, 4, 12]
+        assert await embed(normalize=True) == pytest.approx([3 / 13, 4 / 13, 12 / 13])
+
+
+CLIENT_FIELDS = {
+    "openai 3.80, langchain-openai 1.8, LlamaIndex 0.14": {"encoding_format": "base64"},
+    "LiteLLM 1.117, Open WebUI 0.12": {},
+}
+"""The fields that these clients were seen to send beside `model` and `input`."""
+
+
+@pytest.mark.parametrize("fields", CLIENT_FIELDS.values(), ids=CLIENT_FIELDS)
+async def test_the_default_requests_of_clients_are_answered(fields):
+    async with serving() as rig:
+        answer = await rig.client.post("/v1/embeddings", json={"model": "tiny", "input": ["a", "b"], **fields})
+    assert [item["index"] for item in answer.raise_for_status().json()["data"]] == [0, 1]
 
 
 async def test_a_wrong_request_is_refused_by_its_field_before_any_pass():
@@ -120,7 +148,11 @@ async def test_a_wrong_request_is_refused_by_its_field_before_any_pass():
         ({"input": None}, "input", "give a string"),
         ({"input": ["a"] * 2049}, "input", "at most 2048"),
         ({"dimensions": 4}, "dimensions", "at most 3"),
-        ({"dimensions": 0}, "dimensions", "positive"),
+        ({"dimensions": -1}, "dimensions", "positive"),
+        ({"embedding_type": "ubinary"}, "embedding_type", '"float"'),
+        ({"late_chunking": True}, "late_chunking", "false"),
+        ({"not_invented_yet": False}, "not_invented_yet", "remove it"),
+        ({"normalize": True, "normalized": False}, "normalize", "contradict"),
         ({"encoding_format": "int8"}, "encoding_format", "base64"),
         ({"truncate_prompt_tokens": 0}, "truncate_prompt_tokens", "at least 1"),
         ({"model": "other"}, "model", "does not exist"),

@@ -1,5 +1,6 @@
 """The rerank routes of a language model and of a cross-encoder, both of which prefer documents with more "!"."""
 
+import itertools
 import json
 import math
 from contextlib import asynccontextmanager
@@ -7,13 +8,14 @@ from types import SimpleNamespace
 
 import numpy as np
 import pytest
+from tokenizers import Tokenizer, models, processors
 
 from dspark.models.config import ModelConfigError
 from dspark.models.text.pairs import PairFormat
 from dspark.models.text.readout import LOGIT_SCORE_FILE, SETTINGS_FILE, TRANSFORMER_FILE, read_readout
 from dspark_spark.engine.embedding_engine import Embedder, EmbeddingEngine
 from dspark_spark.http import EndpointSettings
-from dspark_spark.http.admission import RERANK_PATHS
+from dspark_spark.http.admission import RANKING_PATHS, SCORE_PATHS
 from dspark_spark.http.embeddings.routes import build_app
 from dspark_spark.monitoring.metrics import ServerMetrics
 from tests.e2e.reading.rig import TEMPLATE, LabelEngine, client_of, error_of, language_model, make_tokenizer
@@ -38,7 +40,7 @@ async def decoder(tokenizer=None, words=("yes", "no"), **settings):
 
 
 @asynccontextmanager
-async def cross_encoder(auto_truncate=False):
+async def cross_encoder(auto_truncate=False, **embedder_fields):
     inputs = []
 
     def embed(pairs):
@@ -48,7 +50,8 @@ async def cross_encoder(auto_truncate=False):
     pair_format = PairFormat(b"[", b"|", b"]", True)
     sizes = {"dimensions": 1, "max_context": CONTEXT, "pass_tokens": 64, "max_pass_inputs": 8, "weight_bytes": 1}
     metrics = ServerMetrics(0)
-    engine = EmbeddingEngine(Embedder(embed=embed, pair_format=pair_format, **sizes), "toy", {}, metrics)
+    embedder = Embedder(embed=embed, pair_format=pair_format, **sizes, **embedder_fields)
+    engine = EmbeddingEngine(embedder, "toy", {}, metrics)
     tokenizer = SimpleNamespace(vocab_size=256, max_token_bytes=4, encode=lambda text, add_special: list(text.encode()))
     engine.start()
     try:
@@ -69,7 +72,7 @@ both_kinds = pytest.mark.parametrize("serve", [decoder, cross_encoder])
 async def test_documents_come_back_sorted_on_every_path(serve):
     documents = ["!", {"text": "!!!"}, "", "x!"]
     async with serve() as rig:
-        for path in RERANK_PATHS:
+        for path in RANKING_PATHS:
             answer = (await rig.post(path, query="q", documents=documents, top_n=3)).json()
             assert answer["results"] == [
                 {"index": 1, "relevance_score": pytest.approx(sigmoid(3)), "document": {"text": "!!!"}},
@@ -125,8 +128,20 @@ async def test_a_long_document_is_cut_only_on_request(serve):
 async def test_a_wrong_request_is_refused_by_its_field_before_any_pass(serve):
     refusals = [
         ({"query": ""}, "query"),
-        ({"query": "q" * CONTEXT, "truncate_prompt_tokens": -1}, "query"),
-        ({"documents": "a"}, "documents"),
+        ({"query": "q" * CONTEXT}, "query"),
+        ({"documents": 7}, "documents"),
+        ({"documents": None}, "documents"),
+        ({"texts": ["a"]}, "texts"),
+        ({"truncate": False, "truncate_prompt_tokens": -1}, "truncate"),
+        ({"raw_scores": True, "use_activation": True}, "raw_scores"),
+        ({"return_documents": True, "return_text": False}, "return_documents"),
+        ({"truncation_direction": "Left"}, "truncation_direction"),
+        ({"instruct": "i"}, "instruct"),
+        ({"top_k": 1}, "top_k"),
+        ({"max_doc_length": 3}, "max_doc_length"),
+        ({"return_embeddings": True}, "return_embeddings"),
+        ({"add_special_tokens": False}, "add_special_tokens"),
+        ({"not_invented_yet": 0}, "not_invented_yet"),
         ({"documents": ["a"] * 2049}, "documents"),
         ({"documents": ["a", {"title": "b"}]}, "documents[1]"),
         ({"documents": [{"text": "a", "image": "AAAA"}]}, "documents[0].image"),
@@ -213,3 +228,181 @@ async def test_a_reranker_s_own_tokens_template_and_instruction_are_obeyed(tmp_p
     for ids in ((1, 1), (1, 288), ("1", 2)):
         with pytest.raises(ModelConfigError, match="LogitScore"):
             write_modules(tmp_path, *ids)
+
+
+async def score(rig, path="/score", **fields):
+    return [item["score"] for item in (await rig.post(path, **fields)).raise_for_status().json()["data"]]
+
+
+@both_kinds
+async def test_values_that_ask_for_nothing_are_accepted(serve):
+    fields = {"max_tokens_per_doc": 0, "max_tokens_per_query": 0, "top_n": 0, "raw_scores": False, "normalize": True}
+    fields |= {"rank_fields": ["text"], "return_embeddings": False, "request_id": "r", "a": None, "b": "", "c": []}
+    async with serve() as rig:
+        answer = await rig.post("/rerank", query="!", documents="!!", **fields)
+    assert answer.json()["results"] == [
+        {"index": 0, "relevance_score": pytest.approx(sigmoid(3)), "document": {"text": "!!"}}
+    ]
+
+
+@both_kinds
+async def test_the_score_routes_keep_the_order_of_their_pairs(serve):
+    names = [("queries", "documents"), ("queries", "items"), ("text_1", "text_2"), ("data_1", "data_2")]
+    async with serve() as rig:
+        for path, (first, second) in itertools.product(SCORE_PATHS, names):
+            scores = await score(rig, path, **{first: "q", second: ["!", "!!!", ""]})
+            assert scores == pytest.approx([sigmoid(1), sigmoid(3), 0.5])
+        assert await score(rig, queries=["!!", "q"], documents=["!", "!"], use_activation=False) == pytest.approx(
+            [3, 1]
+        )
+        answer = (await rig.post("/score", text_1="q", text_2="d")).json()
+        assert answer.keys() == {"id", "object", "created", "model", "data", "usage"}
+        assert answer["data"] == [{"index": 0, "object": "score", "score": 0.5}]
+        for fields, param in [
+            ({"queries": ["a", "b"], "documents": ["c"]}, "queries"),
+            ({"queries": "a"}, "documents"),
+            ({"text_1": ["a", "b"], "text_2": ["c", "d" * CONTEXT]}, "text_2[1]"),
+            ({"text_1": ["a", "b" * CONTEXT], "text_2": ["c", "d"]}, "text_1[1]"),
+            ({"queries": "a", "documents": "b", "top_n": 1}, "top_n"),
+        ]:
+            assert error_of(await rig.post("/score", **fields)).param == param
+
+
+async def test_only_the_score_routes_take_the_activation_from_the_model():
+    async with cross_encoder(score_activation="Identity") as rig:
+        assert await score(rig, queries="q", documents="!!") == [2]
+        (result,) = (await rig.post("/rerank", query="q", documents="!!")).json()["results"]
+        assert result["relevance_score"] == pytest.approx(sigmoid(2))
+    async with cross_encoder(score_activation="Tanh") as rig:
+        assert "Tanh" in error_of(await rig.post("/score", queries="q", documents="!!")).message
+        assert await score(rig, queries="q", documents="!!", use_activation=False) == [2]
+
+
+@both_kinds
+async def test_texts_get_the_bare_list_of_tei(serve):
+    async with serve() as rig:
+        assert (await rig.post("/rerank", query="q", texts=["", "!!"])).json() == [
+            {"index": 1, "score": pytest.approx(sigmoid(2))},
+            {"index": 0, "score": 0.5},
+        ]
+        long = "!" + "x" * CONTEXT
+        answer = await rig.post("/rerank", query="q", texts=[long], raw_scores=True, return_text=True, truncate=True)
+        assert answer.json() == [{"index": 0, "score": pytest.approx(1), "text": long}]
+
+
+async def test_a_request_can_decline_the_servers_cut():
+    async with cross_encoder(auto_truncate=True) as rig:
+        assert error_of(await rig.post("/rerank", query="q", texts=["x" * CONTEXT], truncate=False)).param == "texts[0]"
+
+
+@both_kinds
+async def test_a_long_query_is_cut_before_a_short_document(serve):
+    async with serve() as rig:
+        for fields in ({"truncate_prompt_tokens": -1}, {"max_tokens_per_query": 5}):
+            scores = await score(rig, queries="q" * 100_000, documents=["xx!", "xx!!"], raw_scores=True, **fields)
+            assert scores == pytest.approx([1, 2])
+        assert "qqqqq" in rig.list_inputs()[-1]
+        assert "qqqqqq" not in rig.list_inputs()[-1]
+
+
+@pytest.mark.parametrize("max_tokens", [9, 10])
+async def test_a_pair_is_cut_as_by_longest_first(max_tokens):
+    reference = Tokenizer(models.BPE({letter: ord(letter) for letter in "qd[|]"}, []))
+    reference.post_processor = processors.TemplateProcessing("$A", "[ $A | $B ]", [(one, ord(one)) for one in "[|]"])
+    reference.enable_truncation(max_tokens, strategy="longest_first")
+    pairs = [("q" * first, "d" * second) for first, second in itertools.product(range(1, 15), repeat=2)]
+    queries, documents = zip(*pairs, strict=True)
+    async with cross_encoder() as rig:
+        await score(rig, queries=queries, documents=documents, truncate_prompt_tokens=max_tokens)
+    assert sorted(rig.list_inputs()) == sorted(bytes(reference.encode(*pair).ids).decode() for pair in pairs)
+
+
+PARTS_TEMPLATE = "{% for m in messages %}[{{ m.content[0].text }}]{% endfor %}"
+PAIR_TEMPLATE = "{% for m in messages if m.role != 'system' %}[{{ m.content }}]{% endfor %}"
+
+
+def reranker(folder, template, content_format=None):
+    tokenizer = make_tokenizer(template)
+    message = {"format": content_format} if content_format else {}
+    (folder / TRANSFORMER_FILE).write_text(json.dumps({"modality_config": {"message": message}}))
+    return decoder(tokenizer, "10", readout=write_modules(folder, *tokenizer.encode("10")))
+
+
+@pytest.mark.parametrize("content_format", ["structured", "auto", None])
+async def test_a_template_that_reads_parts_gets_them(tmp_path, content_format):
+    async with reranker(tmp_path, PARTS_TEMPLATE, content_format) as rig:
+        await score(rig, queries="q", documents="d")
+        await score(rig, queries="q", documents="<|end|>", instruction="mine")
+    assert rig.list_inputs() == ["[search][q][d]", "[mine][q][<|end|>]"]
+    assert not set(rig.engine.tokenizer.eos_ids) & set(rig.engine.requests[1].prompt_ids)
+
+
+@pytest.mark.parametrize(
+    ("template", "content_format"),
+    [
+        (PARTS_TEMPLATE, "flat"),
+        ("{% for m in messages %}[{{ m.content[0] }}]{% endfor %}", "flat"),
+        (PAIR_TEMPLATE.replace("'system'", "'query'"), None),
+        (PAIR_TEMPLATE.replace("'system'", "'document'"), "structured"),
+    ],
+)
+async def test_a_reranker_whose_prompt_lacks_a_text_is_refused(tmp_path, template, content_format):
+    async with reranker(tmp_path, template, content_format) as rig:
+        error = error_of(await rig.post("/rerank", query="q", documents=["d"]), 404)
+    assert "leaves the query or the document out" in error.message
+
+
+def test_an_unknown_format_of_content_is_refused(tmp_path):
+    with pytest.raises(ModelConfigError, match="flat, structured or auto"):
+        reranker(tmp_path, PARTS_TEMPLATE, "nested")
+
+
+async def test_an_instruction_changes_the_prompt_or_is_refused(tmp_path):
+    async with reranker(tmp_path, PAIR_TEMPLATE) as rig:
+        assert error_of(await rig.post("/rerank", query="q", documents=["d"], instruction="i")).param == "instruction"
+        await score(rig, queries="q", documents="d")
+    assert rig.list_inputs() == ["[q][d]"]
+    async with reranker(tmp_path, PAIR_TEMPLATE + "{{ instruction }}") as rig:
+        await score(rig, queries="q", documents="d", instruction="mine")
+    assert rig.list_inputs() == ["[q][d]mine"]
+
+
+async def test_a_template_that_repeats_its_texts_is_cut_until_it_fits(tmp_path):
+    fields = {"queries": "q" * 400, "documents": "d" * 400}
+    async with reranker(tmp_path, PAIR_TEMPLATE * 2) as rig:
+        assert error_of(await rig.post("/score", **fields)).code == "context_length_exceeded"
+        await score(rig, **fields, truncate_prompt_tokens=50)
+    (prompt,) = rig.list_inputs()
+    assert len(prompt) <= 50
+    assert prompt.count("q") == pytest.approx(prompt.count("d"), abs=2)
+    assert "qq" in prompt
+
+
+COHERE_FIELDS = {"model": "toy", "documents": ["a", "!"]}
+TEI_FIELDS = {"texts": ["a", "!"]}
+CLIENT_REQUESTS = {
+    "cohere 7.5 Client": ("/v1/rerank", COHERE_FIELDS),
+    "cohere 7.5 ClientV2": ("/v2/rerank", COHERE_FIELDS),
+    "langchain-cohere 0.6": ("/v2/rerank", COHERE_FIELDS | {"top_n": 3, "max_tokens_per_doc": None}),
+    "LlamaIndex 0.14 for Cohere": ("/v2/rerank", COHERE_FIELDS | {"top_n": 2}),
+    "LlamaIndex 0.14 for Jina, Open WebUI 0.12": ("/v1/rerank", COHERE_FIELDS | {"top_n": 2}),
+    "LlamaIndex 0.14 for TEI": ("/rerank", TEI_FIELDS),
+    "LiteLLM 1.117 for Cohere": ("/v2/rerank", COHERE_FIELDS | {"return_documents": True}),
+    "LiteLLM 1.117 for Jina": ("/v1/rerank", COHERE_FIELDS | {"return_documents": True}),
+    "LiteLLM 1.117 for vLLM": ("/rerank", COHERE_FIELDS | {"return_documents": True}),
+    "LiteLLM 1.117 for TEI": (
+        "/rerank",
+        TEI_FIELDS | {"raw_scores": False, "truncation_direction": "Right", "return_text": True},
+    ),
+}
+"""The paths and fields that these clients were seen to send with their defaults."""
+
+
+@both_kinds
+async def test_the_default_requests_of_clients_are_answered(serve):
+    async with serve() as rig:
+        for client, (path, fields) in CLIENT_REQUESTS.items():
+            answer = await rig.post(path, query="q", **fields)
+            assert answer.is_success, (client, answer.text)
+            results = answer.json() if "texts" in fields else answer.json()["results"]
+            assert [result["index"] for result in results] == [1, 0], client

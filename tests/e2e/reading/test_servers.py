@@ -91,10 +91,16 @@ def test_a_score_is_the_probability_of_yes_against_no(client):
     logprobs = {one["token"]: one["logprob"] for one in answer["choices"][0]["logprobs"]["content"][0]["top_logprobs"]}
     (result,) = post(client, "/v2/rerank", query="q", documents=["d"], instruction="i")["results"]
     assert result["relevance_score"] == pytest.approx(1 / (1 + math.exp(logprobs["n"] - logprobs["y"])))
+    logit = pytest.approx(logprobs["y"] - logprobs["n"], abs=1e-5)
+    for path in ("/score", "/v1/score"):
+        (item,) = post(client, path, text_1="q", text_2="d", instruction="i", use_activation=False)["data"]
+        assert item["score"] == logit
+    ranked = post(client, "/rerank", query="q", texts=["d"], instruction="i", raw_scores=True)
+    assert ranked == [{"index": 0, "score": logit}]
 
 
 def test_keys_and_missing_routes(client):
-    for path in ("/v1/systemone", "/rerank"):
+    for path in ("/v1/systemone", "/rerank", "/score"):
         assert client.post(path, json={}, headers={"x-api-key": "wrong"}).status_code == 401
     assert "/v1/rerank" in client.get("/v1/classify").json()["error"]["message"]
     assert str(client.base_url.join("/v1")) in client.post("/api/chat", json={}).json()["error"]["message"]

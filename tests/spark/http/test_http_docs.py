@@ -9,7 +9,7 @@ from dspark_spark.http.anthropic.request import MessageRequest
 from dspark_spark.http.decisions.request import DecisionRequest, SystemOneRequest
 from dspark_spark.http.infill.request import InfillRequest
 from dspark_spark.http.refusals import UNSUPPORTED_FEATURES
-from dspark_spark.http.rerank.request import RerankRequest
+from dspark_spark.http.rerank.request import RerankRequest, ScoreRequest
 from dspark_spark.http.responses.request import ResponseRequest
 from dspark_spark.monitoring.metrics import ServerMetrics
 from dspark_spark.requests.schema import ChatRequest, CompletionRequest, EmbeddingRequest
@@ -38,6 +38,7 @@ def missing(names, text):
         (InfillRequest, "http-infill.md"),
         (EmbeddingRequest, "http-embeddings.md"),
         (RerankRequest, "http-rerank-decisions.md"),
+        (ScoreRequest, "http-rerank-decisions.md"),
         (DecisionRequest, "http-rerank-decisions.md"),
         (SystemOneRequest, "http-rerank-decisions.md"),
     ],

@@ -16,7 +16,7 @@ def build_answer(
     vectors: Vectors, fields: EmbeddingRequest, model: str, token_count: int, is_normalized: bool
 ) -> EmbeddingList:
     """Return the answer, with its vectors already encoded. Raises ApiError 500 for one that is not finite."""
-    vectors = vectors[:, : fields.dimensions]
+    vectors = vectors[:, : fields.dimensions or None]
     if len(non_finite_rows := np.flatnonzero(~np.isfinite(vectors).all(axis=1))):
         raise engine_error(f"the vector of input[{non_finite_rows[0]}] is not finite; the model's file may be damaged")
     data = [

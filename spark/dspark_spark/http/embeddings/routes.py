@@ -18,14 +18,15 @@ from starlette.routing import Route
 
 from dspark_spark.engine.embedding_engine import EmbeddingEngine, EmbeddingError, Vectors
 from dspark_spark.http import admission, refusals
-from dspark_spark.http.app import model_app, rerank_routes
+from dspark_spark.http.app import model_app
 from dspark_spark.http.body import ignored_headers, read_model
 from dspark_spark.http.embeddings.answer import build_answer
 from dspark_spark.http.embeddings.inputs import InputReader, tokenize_text
 from dspark_spark.http.middleware import access_record
-from dspark_spark.http.rerank.cross_encoder import PairReader, to_scores
-from dspark_spark.http.rerank.reply import build_ranking
-from dspark_spark.http.rerank.request import RerankRequest
+from dspark_spark.http.rerank.cross_encoder import PairReader, check_logits, sigmoid
+from dspark_spark.http.rerank.reply import build_reply
+from dspark_spark.http.rerank.request import PairFields
+from dspark_spark.http.rerank.routes import build_rerank_routes
 from dspark_spark.http.service import ENCODER_ARCHITECTURES, Architecture, StatusRoutes, Tokenized
 from dspark_spark.http.settings import EndpointSettings
 from dspark_spark.http.shutdown import explain_shutdown, interrupt_at_shutdown
@@ -33,7 +34,7 @@ from dspark_spark.monitoring.finish_reasons import FINISH_ABORT, FINISH_ERROR, F
 from dspark_spark.monitoring.metrics import ServerMetrics
 from dspark_spark.requests import preparation
 from dspark_spark.requests.errors import bad_request, engine_error, json_response, unsupported_parameter
-from dspark_spark.requests.schema import EmbeddingRequest, TokenizeRequest
+from dspark_spark.requests.schema import EmbeddingRequest, SearchFields, TokenizeRequest
 from dspark_spark.requests.text_limit import TextLimit
 from dspark_spark.requests.tokenizer import TextTokenizer
 
@@ -58,8 +59,13 @@ def build_app(
     else:
         pair_reader = PairReader(tokenizer, engine.pair_format, engine.max_context, auto_truncate)
         service = CrossEncoderRoutes(engine, tokenizer, metrics, settings, pair_reader=pair_reader)
-        routes = rerank_routes(service.rerank)
+        routes = build_rerank_routes(service.answer, settings.max_body_bytes)
     return model_app([*routes, Route("/tokenize", service.tokenize, methods=["POST"])], service)
+
+
+async def _list_ignored(fields: SearchFields) -> dict[str, str]:
+    """Return the header that names a priority as ignored, since this engine serves requests in turn."""
+    return await ignored_headers(fields, ["priority"] if fields.priority else [])
 
 
 class _Interruption:
@@ -130,7 +136,9 @@ class EmbeddingRoutes(EncoderRoutes):
 
     async def embeddings(self, request: Request) -> Response:
         """Compute a vector for each input."""
-        fields = await read_model(request, EmbeddingRequest, self.settings.max_body_bytes, refusals.EMBEDDINGS)
+        fields = await read_model(
+            request, EmbeddingRequest, self.settings.max_body_bytes, refusals.HARMLESS_IN_EMBEDDINGS
+        )
         model = admission.check_model_name(self.engine, self.settings, fields.model)
         admission.require_engine(self.engine, self.settings)
         if (fields.dimensions or 0) > self.engine.dimensions:
@@ -139,14 +147,17 @@ class EmbeddingRoutes(EncoderRoutes):
         return await self._answer_until_shutdown(request, self._answer(request, fields, model))
 
     async def _answer(self, request: Request, fields: EmbeddingRequest, model: str) -> Response:
+        is_normalized = fields.read_normalization()
+        if is_normalized is None:
+            is_normalized = self.engine.is_normalized
         inputs = await self.input_reader.read(fields)
         token_count = sum(map(len, inputs))
         access_record(request.scope).update(inputs=len(inputs), prompt_tokens=token_count)
         vectors = await self._await_engine(self.engine.embed(inputs))
-        build = partial(build_answer, vectors, fields, model, token_count, self.engine.is_normalized)
+        build = partial(build_answer, vectors, fields, model, token_count, is_normalized)
         # A single vector takes less time than switching threads.
         answer = build() if len(vectors) == 1 else await asyncio.to_thread(build)
-        return json_response(answer, headers=await ignored_headers(fields))
+        return json_response(answer, headers=await _list_ignored(fields))
 
 
 @dataclass(frozen=True, slots=True)
@@ -156,24 +167,23 @@ class CrossEncoderRoutes(EncoderRoutes):
     kind = admission.ModelKind.CROSS_ENCODER
     pair_reader: PairReader = field(kw_only=True)
 
-    async def rerank(self, request: Request) -> Response:
-        """Sort documents by their relevance to a query."""
-        fields = await read_model(request, RerankRequest, self.settings.max_body_bytes, refusals.RERANK)
+    async def answer(self, request: Request, fields: PairFields) -> Response:
+        """Score the request's pairs."""
         model = admission.check_model_name(self.engine, self.settings, fields.model)
         admission.require_engine(self.engine, self.settings)
         if fields.instruction:
             raise unsupported_parameter("instruction", remedy="a cross-encoder reads only the query and a document")
         return await self._answer_until_shutdown(request, self._answer(request, fields, model))
 
-    async def _answer(self, request: Request, fields: RerankRequest, model: str) -> Response:
-        texts = await preparation.run_if_large(fields.read_documents, self.settings.max_prompts)
-        pairs = await self.pair_reader.read(fields, texts)
-        token_count = sum(map(len, pairs))
-        access_record(request.scope).update(inputs=len(pairs), prompt_tokens=token_count)
-        # This engine serves requests in turn, without priorities.
-        ignored_fields = ["priority"] if fields.priority else []
-        headers = await ignored_headers(fields, ignored_fields)
+    async def _answer(self, request: Request, fields: PairFields, model: str) -> Response:
+        wants_logits = fields.wants_logits(self.engine.score_activation)
+        pairs = await preparation.run_if_large(fields.read_pairs, self.settings.max_prompts)
+        inputs = await self.pair_reader.read(fields, pairs)
+        token_count = sum(map(len, inputs))
+        access_record(request.scope).update(inputs=len(inputs), prompt_tokens=token_count)
+        headers = await _list_ignored(fields)
         if admission.is_validate_only(request):
             return json_response({}, headers=headers)
-        scores = to_scores(await self._await_engine(self.engine.score(pairs))) if pairs else []
-        return json_response(build_ranking(fields, model, scores, token_count), headers=headers)
+        logits = check_logits(await self._await_engine(self.engine.score(inputs)), pairs) if inputs else []
+        scores = logits if wants_logits else sigmoid(logits)
+        return json_response(build_reply(fields, model, scores, token_count), headers=headers)

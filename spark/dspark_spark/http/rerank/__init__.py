@@ -1,1 +1,1 @@
-"""Reranking in the API of Cohere, Jina and vLLM, by a cross-encoder or by a decoder that answers yes or no."""
+"""Reranking in the APIs of Cohere, Jina, vLLM and TEI, by a cross-encoder or by a decoder that answers yes or no."""

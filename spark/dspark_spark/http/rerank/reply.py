@@ -1,5 +1,6 @@
-"""The answer of the rerank routes."""
+"""The answers of the rerank and score routes."""
 
+import time
 import uuid
 from collections.abc import Sequence
 from typing import Any
@@ -7,11 +8,11 @@ from typing import Any
 from msgspec import UNSET, Struct, UnsetType
 
 from dspark_spark.http.chunks import EmbeddingUsage
-from dspark_spark.http.rerank.request import RerankRequest
+from dspark_spark.http.rerank.request import PairFields, RerankRequest
 
 
 class RankedDocument(Struct):
-    """A document's index in the request, and its relevance from 0 to 1."""
+    """A document's index in the request, and its relevance: from 0 to 1, unless raw scores were asked for."""
 
     index: int
     relevance_score: float
@@ -28,11 +29,50 @@ class Ranking(Struct):
     usage: EmbeddingUsage
 
 
-def build_ranking(fields: RerankRequest, model: str, scores: Sequence[float], token_count: int) -> Ranking:
-    documents = [{"text": document} if isinstance(document, str) else document for document in fields.documents]
-    best_first = sorted(range(len(documents)), key=lambda index: -scores[index])[: fields.top_n or None]
+class RankedText(Struct):
+    """A result in TEI's form, whose answer is a bare list of these, with the most relevant first."""
+
+    index: int
+    score: float
+    text: str | UnsetType = UNSET
+
+
+class PairScore(Struct, kw_only=True):
+    """The score of the pair at `index`."""
+
+    index: int
+    object: str = "score"
+    score: float
+
+
+class ScoreList(Struct, kw_only=True):
+    """The answer of /v1/score, in the order of the request's pairs."""
+
+    id: str
+    object: str = "list"
+    created: int
+    model: str
+    data: list[PairScore]
+    usage: EmbeddingUsage
+
+
+def build_reply(
+    fields: PairFields, model: str, scores: Sequence[float], token_count: int
+) -> Ranking | list[RankedText] | ScoreList:
+    """Return the answer in the form of the request's API."""
+    usage = EmbeddingUsage(token_count, token_count)
+    if not isinstance(fields, RerankRequest):
+        data = [PairScore(index=index, score=score) for index, score in enumerate(scores)]
+        return ScoreList(id=f"score-{uuid.uuid4().hex}", created=int(time.time()), model=model, data=data, usage=usage)
+    documents = fields.list_documents()
+    has_documents = fields.wants_documents()
+    best_first = sorted(range(len(scores)), key=lambda index: -scores[index])[: fields.top_n or None]
+    if fields.texts is not None:
+        return [
+            RankedText(index, scores[index], documents[index]["text"] if has_documents else UNSET)
+            for index in best_first
+        ]
     results = [
-        RankedDocument(index, scores[index], UNSET if fields.return_documents is False else documents[index])
-        for index in best_first
+        RankedDocument(index, scores[index], documents[index] if has_documents else UNSET) for index in best_first
     ]
-    return Ranking(f"rerank-{uuid.uuid4().hex}", model, results, EmbeddingUsage(token_count, token_count))
+    return Ranking(f"rerank-{uuid.uuid4().hex}", model, results, usage)

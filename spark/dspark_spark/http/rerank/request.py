@@ -1,93 +1,162 @@
-"""The request body of the rerank routes, and the limit on documents, which are truncated only on request."""
+"""The request bodies of the rerank and score routes. Each of them names pairs of a query and a document."""
 
+from abc import abstractmethod
 from typing import Annotated, Any, Literal
 
+from msgspec import Struct
 from pydantic import Field, SkipValidation
 
-from dspark_spark.requests.errors import CONTEXT_OVERFLOW_CODE, ApiError, bad_request, unsupported_parameter
-from dspark_spark.requests.field_types import WHOLE, Count, Positive, Switch, Text, optional
-from dspark_spark.requests.schema import LabelFields
+from dspark.models.text.readout import IDENTITY, SIGMOID
+from dspark_spark.requests.errors import bad_request, unsupported_parameter
+from dspark_spark.requests.field_types import WHOLE, Count, Switch, Text, optional, require_agreement
+from dspark_spark.requests.schema import SearchFields
+
+QUERY_FIELDS = ("queries", "text_1", "data_1")
+DOCUMENT_FIELDS = ("documents", "items", "text_2", "data_2")
+"""The names that vLLM accepts for the two sides of a score request."""
+_TEXTS = "a string, or a list of strings or of objects with a text"
+# `_read_texts` checks it, and names the element that is wrong.
+_Texts = Annotated[SkipValidation[str | list[str | dict[str, Any]] | None], Field(description=_TEXTS)]
 
 
-class RerankRequest(LabelFields):
-    """Body of POST /v1/rerank, /v2/rerank and /rerank. `user` is accepted without effect."""
+class PairText(Struct, frozen=True):
+    """A query or a document, with its path in the request, which an error names."""
 
-    query: Annotated[str, Field(min_length=1, description="a string that is not empty")]
-    # `read_documents` checks it, and names the element that is wrong.
-    documents: Annotated[
-        SkipValidation[list[str | dict[str, Any]]], Field(description="a list of strings, or of objects with a text")
-    ]
-    top_n: Annotated[Count, WHOLE] | None = optional("how many of the best documents to return, or 0 for all")
-    return_documents: Switch = None
+    text: str
+    path: str
+
+
+class TextPair(Struct, frozen=True):
+    query: PairText
+    document: PairText
+
+
+class PairFields(SearchFields):
+    """What the rerank and score routes all accept."""
+
+    advice = "a reranker takes an instruction, and limits such as max_tokens_per_doc; /docs lists the fields"
+
     instruction: Text = None
-    max_tokens_per_doc: Annotated[Positive, WHOLE] | None = optional("how many tokens of each document to keep")
+    max_tokens_per_query: Annotated[Count, WHOLE] | None = optional("how many tokens of a query to keep, or 0 for all")
+    max_tokens_per_doc: Annotated[Count, WHOLE] | None = optional("how many tokens of a document to keep, or 0 for all")
     truncate_prompt_tokens: Annotated[int, Field(ge=-1), WHOLE] | None = optional(
         "how many tokens the query and a document may have together, or -1 for as many as fit"
     )
-    truncation_side: Literal["right"] | None = optional('"right", since a document loses its end')
-    user: Text = None
+    truncate: Switch = None
+    truncation_side: Literal["right"] | None = optional('"right", since a text loses its end')
+    truncation_direction: Literal["Right", "right"] | None = optional('"Right", since a text loses its end')
+    raw_scores: Switch = None
+    use_activation: Switch = None
+    normalize: Switch = None
 
-    def read_documents(self, max_documents: int) -> list[str]:
-        """Return the text of each document. Raises ApiError 400."""
-        documents: object = self.documents
-        if not isinstance(documents, list):
-            raise bad_request("documents: give a list of strings, or of objects with a text", "documents")
-        if len(documents) > max_documents:
-            message = f"documents: {len(documents)} documents, at most {max_documents} in one request"
-            raise bad_request(message, "documents")
-        texts = []
-        for index, document in enumerate(documents):
-            text = document.get("text") if isinstance(document, dict) else document
-            if not isinstance(text, str):
-                path = f"documents[{index}]"
-                raise bad_request(f'{path}: give a string, or an object such as {{"text": "..."}}', path)
-            if isinstance(document, dict) and document.get("image"):
-                raise unsupported_parameter(f"documents[{index}].image", remedy="a document is text")
-            texts.append(text)
-        return texts
+    @abstractmethod
+    def read_pairs(self, max_pairs: int) -> list[TextPair]:
+        """Return the pairs to score. Raises ApiError 400."""
 
+    @abstractmethod
+    def wants_logits(self, model_activation: str) -> bool:
+        """Return whether the scores are logits, and not their sigmoids. Raises ApiError 400.
 
-class DocumentLimit:
-    """The token limit of each document in a request. Raises ApiError 400 if the query leaves no room.
+        `model_activation` is what the model's files apply to a logit.
+        """
 
-    `other_tokens` counts the query and the special tokens or prompt around it. `max_tokens` is the model's input limit.
-    """
+    def allows_cut(self, *, by_default: bool) -> bool:
+        """Return whether a pair may be cut to fit. Raises ApiError 400."""
+        has_length = None if self.truncate_prompt_tokens is None else True
+        is_allowed = require_agreement(truncate=self.truncate, truncate_prompt_tokens=has_length)
+        return by_default if is_allowed is None else is_allowed
 
-    def __init__(self, fields: RerankRequest, other_tokens: int, max_tokens: int, *, auto_truncate: bool) -> None:
-        asked_tokens = fields.truncate_prompt_tokens
-        self._max_tokens = max_tokens
-        self.fitting_tokens = max_tokens - other_tokens
-        """The longest document that the model can read."""
-        if self.fitting_tokens < 1:
-            message = (
-                f"This model's maximum context length is {max_tokens} tokens. However, the query takes {other_tokens}, "
-                "which leaves none for a document. Please shorten the query."
-            )
-            raise bad_request(message, "query", CONTEXT_OVERFLOW_CODE)
-        cut_lengths = [fields.max_tokens_per_doc] if fields.max_tokens_per_doc else []
-        if asked_tokens is not None or auto_truncate:
-            cut_lengths.append(self.fitting_tokens)
-        if asked_tokens is not None and asked_tokens != -1:
-            if asked_tokens <= other_tokens:
-                message = (
-                    f"truncate_prompt_tokens: {asked_tokens} leaves nothing of a document, since the query counts too; "
-                    f"give at least {other_tokens + 1}, or -1 for as many as fit"
-                )
-                raise bad_request(message, "truncate_prompt_tokens")
-            cut_lengths.append(asked_tokens - other_tokens)
-        self.kept_tokens = min(cut_lengths, default=None)
-        """The length to which a document is cut, or None if the request allows no cut."""
-
-    @property
-    def read_tokens(self) -> int:
-        """The number of tokens to tokenize of a document, in order to truncate it or to see that it is too long."""
-        return min(self.kept_tokens or self.fitting_tokens + 1, self.fitting_tokens + 1)
-
-    def explain_overflow(self, index: int) -> ApiError:
-        path = f"documents[{index}]"
-        message = (
-            f"This model's maximum context length is {self._max_tokens} tokens. However, {path} has more than the "
-            f"{self.fitting_tokens} that are left beside the query. Please split it into shorter texts. To have it cut "
-            f"instead, send truncate_prompt_tokens: -1, or max_tokens_per_doc: {self.fitting_tokens} or less."
+    def _refuses_activation(self) -> bool:
+        has_no_raw_scores = None if self.raw_scores is None else not self.raw_scores
+        wants_activation = require_agreement(
+            raw_scores=has_no_raw_scores, use_activation=self.use_activation, normalize=self.normalize
         )
-        return bad_request(message, path, CONTEXT_OVERFLOW_CODE)
+        return wants_activation is False
+
+    def _read_texts(self, names: tuple[str, ...], max_texts: int) -> list[PairText]:
+        """Return the texts of the one field among `names` that the request has. Raises ApiError 400."""
+        given_names = [name for name in names if getattr(self, name) is not None]
+        if not given_names:
+            raise bad_request(f"{names[0]}: missing; give {_TEXTS}", names[0], "missing_parameter")
+        name, *others = given_names
+        if others:
+            raise bad_request(f"{others[0]}: it means the same as {name}; send only one", others[0])
+        items: object = getattr(self, name)
+        if isinstance(items, str):
+            return [PairText(items, name)]
+        if not isinstance(items, list):
+            raise bad_request(f"{name}: give {_TEXTS}", name)
+        if len(items) > max_texts:
+            raise bad_request(f"{name}: {len(items)} texts, at most {max_texts} in one request", name)
+        return [_read_text(item, f"{name}[{index}]") for index, item in enumerate(items)]
+
+
+def _read_text(item: object, path: str) -> PairText:
+    text = item.get("text") if isinstance(item, dict) else item
+    if not isinstance(text, str):
+        raise bad_request(f'{path}: give a string, or an object such as {{"text": "..."}}', path)
+    if isinstance(item, dict) and item.get("image"):
+        raise unsupported_parameter(f"{path}.image", remedy="a document is text")
+    return PairText(text, path)
+
+
+class RerankRequest(PairFields):
+    """Body of POST /v1/rerank, /v2/rerank and /rerank. It has `documents`, or in TEI's form `texts`."""
+
+    query: Annotated[str, Field(min_length=1, description="a string that is not empty")]
+    documents: _Texts = None
+    texts: _Texts = None
+    top_n: Annotated[Count, WHOLE] | None = optional("how many of the best documents to return, or 0 for all")
+    return_documents: Switch = None
+    return_text: Switch = None
+
+    def read_pairs(self, max_pairs: int) -> list[TextPair]:
+        self.wants_documents()  # a contradiction is to be refused before the model runs
+        query = PairText(self.query, "query")
+        return [TextPair(query, document) for document in self._read_texts(("documents", "texts"), max_pairs)]
+
+    def wants_logits(self, model_activation: str) -> bool:
+        # Cohere's and TEI's clients expect a relevance from 0 to 1, whatever the model's files say.
+        return self._refuses_activation()
+
+    def wants_documents(self) -> bool:
+        """Return whether the results repeat their documents, which TEI's do only on request. Raises ApiError 400."""
+        is_wanted = require_agreement(return_documents=self.return_documents, return_text=self.return_text)
+        return self.texts is None if is_wanted is None else is_wanted
+
+    def list_documents(self) -> list[dict[str, Any]]:
+        """Return each document as an object with a `text`. Call it only after `read_pairs` has checked them."""
+        given = self.documents if self.texts is None else self.texts
+        items = [given] if isinstance(given, str) else given or []
+        return [{"text": item} if isinstance(item, str) else item for item in items]
+
+
+class ScoreRequest(PairFields):
+    """Body of POST /v1/score and /score: one query for all documents, or one for each, under any of vLLM's names."""
+
+    queries: _Texts = None
+    text_1: _Texts = None
+    data_1: _Texts = None
+    documents: _Texts = None
+    items: _Texts = None
+    text_2: _Texts = None
+    data_2: _Texts = None
+
+    def read_pairs(self, max_pairs: int) -> list[TextPair]:
+        queries = self._read_texts(QUERY_FIELDS, max_pairs)
+        documents = self._read_texts(DOCUMENT_FIELDS, max_pairs)
+        if len(queries) == 1:
+            queries *= len(documents)
+        if len(queries) != len(documents):
+            message = f"queries: {len(queries)} for {len(documents)} documents; give one, or one for each document"
+            raise bad_request(message, "queries")
+        return list(map(TextPair, queries, documents, strict=True))
+
+    def wants_logits(self, model_activation: str) -> bool:
+        # As in vLLM, the model's files choose the activation, so that thresholds carry over.
+        if self._refuses_activation():
+            return True
+        if model_activation not in (IDENTITY, SIGMOID):
+            message = f"use_activation: dspark lacks this model's {model_activation}; send false to get the logits"
+            raise bad_request(message, "use_activation")
+        return model_activation == IDENTITY
