@@ -1,6 +1,12 @@
 // Requests to the server. Paths are relative, so that the page works behind a proxy's prefix.
 
+const MAX_CONNECTIONS = 6; // a browser's limit for each server over HTTP/1.1, which all its tabs share
+
 let apiKey = "";
+let openStreams = 0;
+let lastStreamReadMs = 0;
+
+export const streamsHoldAllConnections = () => openStreams >= MAX_CONNECTIONS;
 
 export function setApiKey(key) {
   apiKey = key.trim();
@@ -18,12 +24,21 @@ function explainRefusal(key) {
   return `The server does not know this API key. It has ${name} (U+${codePoint}), which copying may have brought in.`;
 }
 
+// Returns the error for a request that has got no response. One that timed out may never have left the browser.
+// That is so if this tab's streams hold all connections, and is likely if the server has gone on writing to one of them.
+function explainSilence(cause, startedMs) {
+  const wasHeldBack = cause.name === "TimeoutError" && (streamsHoldAllConnections() || lastStreamReadMs > startedMs);
+  if (!wasHeldBack) return new Error("The server does not answer.");
+  return Object.assign(new Error("Running answers hold all of the browser's connections."), { code: "no_free_connection" });
+}
+
 // Returns the response, or throws an error that has the server's message and `code`.
 export async function call(path, options = {}) {
   const key = apiKey;
   const headers = { "content-type": "application/json", ...(key && { authorization: `Bearer ${asHeaderValue(key)}` }) };
-  const response = await fetch(path, { ...options, headers }).catch(() => {
-    throw new Error("The server does not answer.");
+  const startedMs = performance.now();
+  const response = await fetch(path, { ...options, headers }).catch((cause) => {
+    throw explainSilence(cause, startedMs);
   });
   if (response.ok) return response;
   if (response.status === 401) throw Object.assign(new Error(explainRefusal(key)), { code: "invalid_api_key" });
@@ -40,12 +55,22 @@ export const getJson = async (path, signal) => (await call(path, { signal })).js
 // Adds the model's name to a path. A server of one model ignores it.
 export const forModel = (path, name) => `${path}?model=${encodeURIComponent(name)}`;
 
-// Yields the JSON chunks of a stream of server-sent events. Throws if it ends without `[DONE]`.
-export async function* chunksOf(response) {
+// Posts `body`, and yields the JSON chunks of the server-sent events. Throws if they end without `[DONE]`.
+export async function* streamChunks(path, body, signal) {
+  openStreams++;
+  try {
+    yield* chunksOf(await call(path, { method: "POST", body, signal }));
+  } finally {
+    openStreams--;
+  }
+}
+
+async function* chunksOf(response) {
   const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
   let rest = "";
   const next = () => reader.read().catch(() => ({ done: true }));
   for (let read = await next(); !read.done; read = await next()) {
+    lastStreamReadMs = performance.now();
     const lines = (rest + read.value).split("\n");
     rest = lines.pop();
     for (const line of lines) {

@@ -1,7 +1,8 @@
 // Reads and writes saved chats in the browser's IndexedDB. A write that fails leaves the earlier version intact.
-// A chat's record has `id`, `revision`, `savedAtMs`, `title`, `model`, `settings` and `turns`.
+// A chat's record has `id`, `revision`, `savedAtMs`, `title`, `model`, `settings`, `copyNumber` and `turns`.
 // Each attachment is stored once, and is deleted with the last chat whose `attachmentIds` list it.
 
+import { randomId } from "./ids.mjs";
 import { attachContents, detachContents, listContents } from "./stored_attachments.mjs";
 import { upgradeTurn } from "./turns.mjs";
 
@@ -12,9 +13,6 @@ const DATABASE_VERSION = 2;
 export const otherTabs = new BroadcastChannel(DATABASE);
 
 let knownIds = new Map(); // the attachment ids of the chat that was saved last, by content, to avoid comparing them again
-
-// `crypto.randomUUID` is missing on plain HTTP.
-export const randomId = () => crypto.getRandomValues(new Uint32Array(4)).join("-");
 
 function resultOf(request) {
   return new Promise((resolve, reject) => {

@@ -1,10 +1,14 @@
 // Shows the turns of one conversation. All state is in the conversation, so this view can be dropped at any time.
 // A long chat opens with its last turns, and adds the earlier ones in small steps, to keep the page responsive.
 //
-// A turn is a prompt with its answer. The conversation's `attempt` is the answer that is running, or has just failed.
+// A turn is a prompt with its answer. The conversation's `attempt` is the answer that is running.
 
-import { $, following } from "./dom.mjs";
+import { $ } from "./dom.mjs";
+import { showEditor } from "./editor.mjs";
+import { following, scrollToEnd } from "./scrolling.mjs";
 import { TurnView } from "./turn_view.mjs";
+import { isAnswered } from "./turns.mjs";
+import { versionAt } from "./versions.mjs";
 
 const TURNS_PER_STEP = 20;
 // After a drawing, the next waits for this many times its duration, so that a long answer cannot freeze the page.
@@ -15,7 +19,7 @@ export class ChatView {
   conversation;
   #turnViews = new Map(); // by turn
   #firstDrawnIndex = 0;
-  #followedAttempt = null;
+  #latestSentId = null; // of the turn that was running or queued last
   #progressTimer = null;
   #nextDrawMs = 0;
   #stepTimer = null;
@@ -34,9 +38,12 @@ export class ChatView {
 
   draw() {
     following(() => this.#drawTurns());
-    const { attempt, isRunning } = this.conversation;
-    if (isRunning && attempt !== this.#followedAttempt) scrollToEnd();
-    this.#followedAttempt = attempt;
+    const { attempt, queuedIds, shownTurns } = this.conversation;
+    const sentId = queuedIds.at(-1) ?? attempt?.turn.id;
+    // An old message that had no answer is answered where it stands.
+    const isAtEnd = shownTurns.findLast((turn) => turn.id === sentId || isAnswered(turn))?.id === sentId;
+    if (sentId && sentId !== this.#latestSentId && isAtEnd) scrollToEnd();
+    this.#latestSentId = sentId;
   }
 
   // Schedules a redraw of the running answer, unless one is already scheduled.
@@ -52,7 +59,7 @@ export class ChatView {
   }
 
   #drawTurns() {
-    const { turns, shownTurns, edit, isRunning } = this.conversation;
+    const { turns, shownTurns, editedId, isRunning } = this.conversation;
     const box = $("messages");
     // If another tab has changed the chat, all of its turns are new, and it opens again from its end.
     if (!this.#turnViews.has(shownTurns[this.#firstDrawnIndex])) {
@@ -64,19 +71,23 @@ export class ChatView {
       view.node.remove();
       this.#turnViews.delete(turn);
     }
-    const latest = turns.findLast((turn) => !turn.isRepetition);
+    const answered = turns.filter(isAnswered);
+    const latest = answered.findLast((turn) => !turn.isRepetition);
+    const editedTurns = editedId ? versionAt(turns, editedId) : [];
+    const toBeReplaced = new Set(editedTurns);
     let next = box.firstChild;
     for (const turn of drawnTurns) {
       const view = this.#viewOf(turn);
       view.draw();
       view.node.classList.toggle("latest", turn === latest);
-      view.node.classList.toggle("edited", turn === turns[edit?.index]);
+      view.node.classList.toggle("edited", turn === editedTurns[0]);
+      view.node.classList.toggle("to-be-replaced", toBeReplaced.has(turn));
       if (view.node === next) next = next.nextSibling;
       else box.insertBefore(view.node, next);
     }
+    showEditor(this.conversation, this.#turnViews.get(editedTurns[0])?.questionNode);
     box.ariaBusy = isRunning;
-    box.classList.toggle("editing", Boolean(edit));
-    box.classList.toggle("mixed", new Set(turns.map((turn) => turn.model).filter(Boolean)).size > 1);
+    box.classList.toggle("mixed", new Set(answered.map((turn) => turn.model).filter(Boolean)).size > 1);
     if (this.#firstDrawnIndex) this.#stepTimer ??= setTimeout(() => this.#drawEarlierTurns());
   }
 
@@ -94,8 +105,4 @@ export class ChatView {
     this.#drawTurns();
     box.scrollTop = box.scrollHeight - pixelsToEnd;
   }
-}
-
-function scrollToEnd() {
-  $("messages").scrollTop = $("messages").scrollHeight;
 }

@@ -4,7 +4,8 @@
 // Each open conversation has a `Keeper` (keeper.mjs), which writes it to sessionStorage and to its IndexedDB record.
 // A keeper is dispensable if closing its conversation would lose nothing.
 
-import { deleteChat, listChats, otherTabs, randomId, readChat } from "./chat_store.mjs";
+import { deleteChat, listChats, otherTabs, readChat } from "./chat_store.mjs";
+import { randomId } from "./ids.mjs";
 import { Keeper } from "./keeper.mjs";
 import { readEntries, readShownId, writeShownId } from "./tab_store.mjs";
 

@@ -3,7 +3,7 @@
 // A piece is [part, text, isDrafted]. The part is "text" or "thought" (reasoning), and `isDrafted` marks accepted draft
 // tokens. The server reports those as a chunk's `origins`: each token's length in bytes, and whether it was a draft.
 
-import { call, chunksOf } from "./api.mjs";
+import { streamChunks } from "./api.mjs";
 import { Stopwatch } from "./timing.mjs";
 import { addPiece } from "./turns.mjs";
 
@@ -36,7 +36,7 @@ function piecesOf(text, origins) {
 }
 
 // Returns the last chunk's counts and `facts` about the model, the `seconds` from the request to that chunk, and their
-// `timing`. After each chunk, `onChunk` gets the `decodeSeconds` so far, and the progress of the `prefill` if it goes on.
+// `timing`. After each chunk, `onChunk` gets the `decodeSeconds` so far, and the latest progress of the `prefill`.
 // It also gets `isPending`, which holds until the prefill or the text begins.
 export async function stream(modelName, fields, pieces, signal, onChunk) {
   const body = JSON.stringify({ model: modelName, ...COMMON_FIELDS, ...fields });
@@ -48,16 +48,13 @@ export async function stream(modelName, fields, pieces, signal, onChunk) {
   };
   let prefill = null;
   let isPending = true;
-  const response = await call("v1/chat/completions", { method: "POST", body, signal });
-  for await (const chunk of chunksOf(response)) {
+  for await (const chunk of streamChunks("v1/chat/completions", body, signal)) {
     signal.throwIfAborted(); // a stopped turn must not grow by the chunks that had already arrived
     if (chunk.error) throw new Error(chunk.error.message);
     result.seconds = (performance.now() - started) / 1000;
     stopwatch.follow(chunk, result.seconds);
     prefill = chunk.prompt_progress ?? prefill;
     for (const { delta, dspark, finish_reason } of chunk.choices) {
-      // Text ends the prefill, even if the last progress report never came, as from a replica of an older release.
-      if (delta.content || delta.reasoning) prefill = null;
       add("thought", delta.reasoning, delta.content ? null : dspark);
       add("text", delta.content, dspark);
       result.isCut ||= finish_reason === "length";

@@ -1,26 +1,31 @@
-// The state of one conversation: its turns, unsent prompt, model, settings and running answer. It uses no DOM.
+// The state of one conversation: its turns, unsent prompts, model, settings and running answer. It uses no DOM.
 //
-// A turn is a prompt with its answer. `draft` is the unsent prompt, and has nothing to do with draft tokens.
-// `attempt` holds a turn while its answer is running, or after it has failed.
-// It replaces earlier turns only once it is complete, or by `keepAttempt`.
-// Whatever the user has typed or attached stays in `draft`, `edit`, `attempt` or `turns` until the user removes it.
+// A turn is a prompt with its answer. `draft` is the prompt in the message box, and has nothing to do with draft tokens.
+// Three rules keep the user's work:
+// - The message box only ever appends a turn. An earlier question is rewritten apart from it, in `rewrites`.
+// - Whatever is sent is in `turns` at once, and is saved with them, whether or not it gets an answer.
+// - A new answer replaces turns only once it is complete or the user keeps it, and they remain as a version (versions.mjs).
 
-import { EMPTY_PROMPT, isBlank, joinPrompts, promptOf } from "./messages.mjs";
-import { hasAnswerText, isComparison, isComplete } from "./turns.mjs";
+import { randomId } from "./ids.mjs";
+import { EMPTY_PROMPT, isBlank, isSamePrompt, joinPrompts, promptOf } from "./messages.mjs";
+import { hasAnswerText, isAnswered, isComparison, isComplete, isProvisional, withoutAnswer } from "./turns.mjs";
+import { addVersion, allTurns, spliceVersion, switchVersion } from "./versions.mjs";
 
 const TITLE_CHARACTERS = 60;
 export const DEFAULT_SETTINGS = { system: "", temperature: "", length: "", reasoning: "" }; // empty: the server decides
 
 export class Conversation {
-  turns; // as turns.mjs describes them
+  turns; // as turns.mjs describes them; at most one is provisional
   model; // the name that the user chose, or else that of the first model to answer
   settings;
-  draft; // the prompt of the next turn
-  edit; // null, or the `index` of the turn that is being rewritten, with its new `prompt`
-  // Null, or { turn, index, replacedCount, origin, isRunning, askedModel }. `turn` will replace `replacedCount` turns at
-  // `index`. If no answer comes, its prompt returns to the field that `origin` names, "draft" or "edit", if any.
+  copyNumber; // 0, or one more than that of the chat from which a conflict between tabs has split this one
+  draft;
+  rewrites; // the unsent new prompts of earlier turns, by the turn's id
+  editedId; // null, or the id of the turn whose editor is open, which it never is while an answer runs
+  // Null, or the running answer: { turn, askedModel, progress }. When it ends, `turn` takes the place of its id in `turns`.
   attempt;
-  fileProblems = []; // why files were not attached to the unsent prompt
+  queuedIds = []; // the turns that are answered next
+  fileProblems = []; // why files were not attached
   // Gets the kind of each change: "content" (turns, model or settings), "progress" (a growing answer), or "unsent".
   onChange = () => {};
   #generate;
@@ -32,46 +37,44 @@ export class Conversation {
     this.#generate = generate;
     this.#setContent(state);
     this.draft = state.draft ?? EMPTY_PROMPT;
-    this.edit = state.edit ?? null;
+    this.rewrites = state.rewrites ?? {};
+    this.editedId = state.editedId ?? null;
     this.attempt = state.attempt ?? null;
   }
 
   get content() {
-    return { model: this.model, settings: this.settings, turns: this.turns };
+    return { model: this.model, settings: this.settings, turns: this.turns, copyNumber: this.copyNumber };
   }
 
   get unsentState() {
-    return { draft: this.draft, edit: this.edit, attempt: this.attempt };
+    return { draft: this.draft, rewrites: this.rewrites, editedId: this.editedId, attempt: this.attempt };
   }
 
   get title() {
-    const { question, files } = this.turns[0] ?? this.attempt?.turn ?? this.draft;
+    const { question, files } = this.turns[0] ?? this.draft;
     const subject = question.trim() || files?.[0]?.name || "Untitled";
-    return subject.slice(0, TITLE_CHARACTERS).replace(/\s+/g, " ");
-  }
-
-  // The prompt in the message box.
-  get unsent() {
-    return this.edit?.prompt ?? this.draft;
+    const title = subject.slice(0, TITLE_CHARACTERS).replace(/\s+/g, " ");
+    return this.copyNumber ? `${title} (copy ${this.copyNumber})` : title;
   }
 
   get isRunning() {
-    return Boolean(this.attempt?.isRunning);
+    return Boolean(this.attempt);
+  }
+
+  get isReadingFiles() {
+    return this.#filesBeingRead > 0;
   }
 
   get hasUnsentWork() {
-    return Boolean(this.edit || this.attempt || this.#filesBeingRead) || !isBlank(this.draft);
+    return this.isRunning || this.isReadingFiles || !isBlank(this.draft) || Object.keys(this.rewrites).length > 0;
   }
 
-  get canSend() {
-    return !this.isRunning && !this.#filesBeingRead && !isBlank(this.unsent);
-  }
-
-  // The turns with the attempt: in its future place while it runs, and at the end if it has failed.
+  // The turns with the running answer, which stands where it will be once it is complete.
   get shownTurns() {
-    if (!this.attempt) return this.turns;
-    const { turn, index, replacedCount } = this.attempt;
-    return this.isRunning ? this.turns.toSpliced(index, replacedCount, turn) : [...this.turns, turn];
+    const running = this.attempt?.turn;
+    if (!running) return this.turns;
+    if (!running.replacesId) return this.#turnsWith(running);
+    return spliceVersion(this.#turnsWithout(running), running.replacesId, [running]);
   }
 
   setModel(name) {
@@ -84,26 +87,36 @@ export class Conversation {
     this.onChange("content");
   }
 
-  changeUnsent(fields) {
-    const prompt = { ...this.unsent, ...fields };
-    if (this.edit) this.edit = { ...this.edit, prompt };
+  // Returns the rewrite of the turn `turnId`, or the draft if that is null. The next three methods take the same.
+  unsent(turnId) {
+    return turnId ? (this.rewrites[turnId] ?? EMPTY_PROMPT) : this.draft;
+  }
+
+  canSend(turnId) {
+    return !this.isReadingFiles && !isBlank(this.unsent(turnId));
+  }
+
+  changeUnsent(turnId, fields) {
+    const prompt = { ...this.unsent(turnId), ...fields };
+    if (turnId) this.rewrites[turnId] = prompt;
     else this.draft = prompt;
     this.onChange("unsent");
   }
 
   // `readFile` gets a file and the unsent prompt. It returns a prompt of that file alone, or throws the reason not to.
-  async attach(files, readFile) {
+  async attach(turnId, files, readFile) {
     this.#filesBeingRead += files.length;
     for (const file of files) {
+      this.onChange("unsent");
       try {
-        const attachment = await readFile(file, this.unsent);
-        this.changeUnsent(joinPrompts(this.unsent, attachment));
+        const attachment = await readFile(file, this.unsent(turnId));
+        this.changeUnsent(turnId, joinPrompts(this.unsent(turnId), attachment));
       } catch (error) {
         this.fileProblems = [...this.fileProblems, `${file.name} ${error.message}.`];
       }
       this.#filesBeingRead--;
-      this.onChange("unsent");
     }
+    this.onChange("unsent");
   }
 
   dismissFileProblems() {
@@ -111,134 +124,199 @@ export class Conversation {
     this.onChange("unsent");
   }
 
+  // Opens the editor of a turn, with the rewrite that the user has left there or has sent in vain.
   beginEdit(turn) {
-    if (this.isRunning || this.edit) return;
-    this.edit = { index: this.turns.indexOf(turn), prompt: promptOf(turn) };
+    if (this.isRunning) return;
+    this.closeEdit();
+    if (this.turns.some(({ replacesId }) => replacesId === turn.id)) this.dismiss();
+    this.rewrites[turn.id] ??= promptOf(turn);
+    this.editedId = turn.id;
     this.onChange("unsent");
   }
 
-  cancelEdit() {
-    this.edit = null;
+  // Closes the editor, and keeps its rewrite if that differs from the question.
+  closeEdit() {
+    const id = this.editedId;
+    if (!id) return;
+    if (!this.isReadingFiles && isSamePrompt(this.rewrites[id], this.#turnOf(id))) delete this.rewrites[id];
+    this.editedId = null;
     this.onChange("unsent");
   }
 
-  // Sends the prompt in the message box. An edit replaces its turn and all later ones.
-  async send({ compares = false } = {}) {
-    if (!this.canSend) return;
-    const prompt = this.unsent;
-    const index = this.edit?.index ?? this.turns.length;
-    const origin = this.edit ? "edit" : "draft";
-    if (this.edit) this.edit = null;
-    else this.draft = EMPTY_PROMPT;
+  discardEdit() {
+    delete this.rewrites[this.editedId];
+    this.editedId = null;
+    this.onChange("unsent");
+  }
+
+  // Sends the rewrite in the editor. Its answer will replace the edited turn and the later ones.
+  async sendEdit() {
+    const id = this.editedId;
+    if (!id || !this.canSend(id)) return;
+    const turn = { ...newTurn(this.rewrites[id]), replacesId: id };
     this.fileProblems = [];
-    await this.#run({ turn: newTurn(prompt, compares), index, replacedCount: this.turns.length - index, origin });
+    this.discardEdit();
+    await this.answer(turn);
   }
 
-  // Asks a question that did not come from the message box. If it gets no answer, it is put into that box.
+  // Appends the draft as a turn. While an answer is running, that turn is queued.
+  async send({ compares = false } = {}) {
+    if (!this.canSend(null)) return;
+    const turn = newTurn(this.draft, compares);
+    this.draft = EMPTY_PROMPT;
+    this.fileProblems = [];
+    if (!this.isRunning) return this.answer(turn);
+    this.turns = [...this.turns, turn];
+    this.queuedIds = [...this.queuedIds, turn.id];
+    this.onChange("content");
+  }
+
+  // Asks a question that did not come from the message box.
   async ask(question) {
-    await this.#run({ turn: newTurn({ question }, false), index: this.turns.length, replacedCount: 0, origin: "draft" });
+    await this.answer(newTurn({ question }));
   }
 
   async regenerate(turn) {
-    const index = this.turns.indexOf(turn);
-    await this.#run({ turn: newTurn(promptOf(turn), isComparison(turn)), index, replacedCount: 1 });
+    await this.answer({ ...newTurn(turn, isComparison(turn)), replacesId: turn.id });
   }
 
-  // Generates this turn's answer twice more with the same model, without and with speculative decoding.
+  // Generates this turn's answer twice more with the same model and settings, without and with speculative decoding.
   async repeat(original) {
-    const turn = { ...newTurn({ question: original.question }, true), isRepetition: true };
-    await this.#run({ turn, index: this.turns.length, replacedCount: 0 }, original);
+    await this.answer({ ...newTurn({ question: original.question }, true), isRepetition: true }, original);
+  }
+
+  // Generates the answer of a new turn, or of one that has none, and then those of the queued turns.
+  async answer(sentTurn, repeatedTurn = null) {
+    if (this.isRunning) return;
+    this.closeEdit();
+    if (this.turns.find(isProvisional) !== sentTurn) this.dismiss();
+    this.turns = this.#turnsWith(sentTurn);
+    const placeId = repeatedTurn?.id ?? sentTurn.replacesId ?? sentTurn.id;
+    const earlierTurns = this.turns.slice(0, this.turns.indexOf(this.#turnOf(placeId)));
+    const history = earlierTurns.filter((turn) => isAnswered(turn) && !turn.isRepetition);
+    const turn = { ...withoutAnswer(sentTurn), settings: repeatedTurn?.settings ?? this.settings };
+    const attempt = { turn, askedModel: repeatedTurn?.model ?? this.model };
+    this.attempt = attempt;
+    this.#controller = new AbortController();
+    const { signal } = this.#controller;
+    this.onChange("content");
+    try {
+      await this.#generate({ attempt, history, repeatedTurn, signal, onProgress: () => this.onChange("progress") });
+    } catch (error) {
+      if (!signal.aborted) turn.failure = error.message;
+    }
+    if (signal.aborted) return;
+    this.#finishAttempt();
+    const [nextId, ...laterIds] = this.queuedIds;
+    this.queuedIds = laterIds;
+    if (nextId) await this.answer(this.#turnOf(nextId));
   }
 
   // Ends the running answer. That also works for one that a reload has cut off.
   stop() {
     if (!this.isRunning) return;
     this.#controller?.abort();
+    this.queuedIds = [];
     this.#finishAttempt();
   }
 
-  // Lets the incomplete answer of a failed attempt replace its turns after all.
-  keepAttempt() {
-    const { turn, index, replacedCount } = this.attempt;
-    const isEditKept = this.edit?.index === index && JSON.stringify(this.edit.prompt) === JSON.stringify(promptOf(turn));
-    if (isEditKept) this.edit = null;
-    if (this.edit?.index > index && this.edit.index < index + replacedCount) this.#moveEditToDraft();
-    this.#commit();
+  // Lets a provisional turn replace the turns that it was meant for, although its answer is incomplete.
+  keep(turn) {
+    if (this.isRunning) return;
+    this.closeEdit();
+    this.#replaceWith(turn);
+    this.onChange("content");
   }
 
-  // Forgets a failed attempt. Its prompt is not lost: it is back in the message box, or belongs to an existing turn.
-  dismissAttempt() {
-    this.attempt = null;
-    this.onChange("unsent");
+  // Removes the provisional turn, if there is one. A rewritten question returns to the turn that it was to replace.
+  dismiss() {
+    const turn = this.turns.find(isProvisional);
+    if (!turn || this.isRunning) return;
+    const id = turn.replacesId;
+    const rewrite = this.unsent(id); // it has one only if the provisional turn came from another tab
+    const isRewritten = id && !isSamePrompt(turn, this.#turnOf(id)) && !isSamePrompt(turn, rewrite);
+    if (isRewritten) this.rewrites[id] = joinPrompts(promptOf(turn), rewrite);
+    this.turns = this.#turnsWithout(turn);
+    this.onChange("content");
   }
 
-  // Takes the content that another tab has stored. Indices are then invalid, so an edit or a sent prompt becomes the draft.
+  // Shows another version of the conversation from `turn` on.
+  switchVersion(turn, versionIndex) {
+    if (this.isRunning) return;
+    this.closeEdit();
+    this.dismiss();
+    this.turns = switchVersion(this.turns, turn.id, versionIndex);
+    this.onChange("content");
+  }
+
+  // Deletes a message that has no answer, with all that the user has written in its place.
+  deleteMessage({ id }) {
+    if (this.editedId === id) this.editedId = null;
+    delete this.rewrites[id];
+    this.turns = this.turns.filter((turn) => turn.id !== id && turn.replacesId !== id);
+    this.queuedIds = this.queuedIds.filter((queuedId) => queuedId !== id);
+    this.onChange("content");
+  }
+
+  // Takes the content that another tab has stored. A prompt whose turn is gone moves to the message box.
   replaceContent(content) {
-    if (this.isRunning && this.attempt.origin) this.draft = joinPrompts(promptOf(this.attempt.turn), this.draft);
-    this.attempt = null;
-    this.#moveEditToDraft();
     this.#setContent(content);
+    const knownIds = new Set(allTurns(this.turns).map((turn) => turn.id));
+    for (const [id, prompt] of Object.entries(this.rewrites)) {
+      if (knownIds.has(id)) continue;
+      this.draft = joinPrompts(prompt, this.draft);
+      delete this.rewrites[id];
+    }
+    if (!this.#turnOf(this.editedId)) this.editedId = null;
+    const cutOff = this.attempt?.turn; // by a reload, since the content is not replaced under a running answer
+    if (cutOff && !knownIds.has(cutOff.id)) this.draft = joinPrompts(promptOf(cutOff), this.draft);
+    if (!this.turns.some((turn) => turn.id === cutOff?.id && !hasAnswerText(turn))) this.attempt = null;
     this.onChange("unsent");
   }
 
-  #setContent({ turns = [], model = null, settings }) {
+  #setContent({ turns = [], model = null, settings, copyNumber = 0 }) {
     this.turns = turns;
     this.model = model;
     this.settings = { ...DEFAULT_SETTINGS, ...settings };
+    this.copyNumber = copyNumber;
   }
 
-  #moveEditToDraft() {
-    if (this.edit) this.draft = joinPrompts(this.edit.prompt, this.draft);
-    this.edit = null;
+  #turnOf(id) {
+    return this.turns.find((turn) => turn.id === id);
   }
 
-  async #run(placement, repeatedTurn = null) {
-    if (this.isRunning) return;
-    const attempt = { ...placement, isRunning: true, askedModel: repeatedTurn?.model ?? this.model };
-    const earlierTurns = this.turns.slice(0, repeatedTurn ? this.turns.indexOf(repeatedTurn) : attempt.index);
-    const history = earlierTurns.filter((turn) => !turn.isRepetition && hasAnswerText(turn));
-    this.attempt = attempt;
-    this.#controller = new AbortController();
-    const { signal } = this.#controller;
-    this.onChange("unsent");
-    try {
-      await this.#generate({
-        attempt,
-        history,
-        repeatedTurn,
-        settings: this.settings,
-        signal,
-        onProgress: () => this.onChange("progress"),
-      });
-    } catch (error) {
-      if (!signal.aborted) attempt.turn.failure = error.message;
-    }
-    if (!signal.aborted) this.#finishAttempt();
+  // Returns the turns with `turn` in the place of its id, or else at the end.
+  #turnsWith(turn) {
+    const index = this.turns.findIndex(({ id }) => id === turn.id);
+    return index < 0 ? [...this.turns, turn] : this.turns.with(index, turn);
+  }
+
+  #turnsWithout(turn) {
+    return this.turns.filter(({ id }) => id !== turn.id);
   }
 
   #finishAttempt() {
-    const { turn, index, replacedCount, origin } = this.attempt;
-    this.attempt.isRunning = false;
-    // A turn with only reasoning is not kept: it would be shown, although later requests leave it out of the history.
-    const isAnswered = hasAnswerText(turn) || (turn.isRepetition && isComplete(turn));
-    const isUsable = isAnswered && (isComplete(turn) || !replacedCount);
-    if (isUsable) return this.#commit();
-    if (origin === "edit") this.edit = { index, prompt: promptOf(turn) };
-    if (origin === "draft") this.draft = joinPrompts(promptOf(turn), this.draft);
-    this.onChange("unsent");
-  }
-
-  #commit() {
-    const { turn, index, replacedCount, askedModel } = this.attempt;
+    const { turn, askedModel } = this.attempt;
     // A new chat may have inherited the name of a model that this server does not have.
-    const isFirstAnswer = !this.turns.length && this.model === askedModel;
-    if (isFirstAnswer || !this.model) this.model = turn.model;
-    this.turns = this.turns.toSpliced(index, replacedCount, turn);
+    const isFirstAnswer = !this.turns.some(isAnswered) && this.model === askedModel;
+    if (hasAnswerText(turn) && (isFirstAnswer || !this.model)) this.model = turn.model;
+    const hasSucceeded = hasAnswerText(turn) && isComplete(turn);
+    if (hasSucceeded && turn.replacesId) this.#replaceWith(turn);
+    else this.turns = this.#turnsWith(turn);
+    // The queued messages were written as a sequel to an answer. They stay as turns, for the user to send.
+    if (!hasSucceeded) this.queuedIds = [];
     this.attempt = null;
     this.onChange("content");
   }
+
+  #replaceWith(turn) {
+    const otherTurns = this.#turnsWithout(turn);
+    const { replacesId } = turn;
+    delete turn.replacesId;
+    this.turns = addVersion(otherTurns, replacesId, turn);
+  }
 }
 
-function newTurn(prompt, compares) {
-  return { ...promptOf(prompt), answers: compares ? [[], []] : [[]], results: [] };
+function newTurn(prompt, compares = false) {
+  return { id: randomId(), ...promptOf(prompt), answers: compares ? [[], []] : [[]], results: [] };
 }

@@ -1,5 +1,7 @@
 // Helpers for the document. Text reaches it as text nodes only.
 
+const INPUT_METHOD_KEY_CODE = 229;
+
 export const $ = (id) => document.getElementById(id);
 
 export function element(tag, className, ...children) {
@@ -27,13 +29,13 @@ export function setAvailable(id, isAvailable) {
   $(id).ariaDisabled = !isAvailable;
 }
 
-// Runs `change`, and scrolls to the end of the chat afterwards if it was at its end before.
-export function following(change) {
-  const box = $("messages");
-  const wasAtEnd = box.scrollHeight - box.scrollTop - box.clientHeight < 40;
-  change();
-  if (wasAtEnd) box.scrollTop = box.scrollHeight;
+// Setting an equal value would move the caret, and end a composition.
+export function setValue(field, value) {
+  if (field.value !== value) field.value = value;
 }
+
+// Safari ends an IME composition before the keydown of the key that ends it, so only the key code identifies that key.
+export const belongsToInputMethod = (event) => event.isComposing || event.keyCode === INPUT_METHOD_KEY_CODE;
 
 export function download(name, blob) {
   const href = URL.createObjectURL(blob);

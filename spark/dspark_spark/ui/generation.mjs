@@ -38,9 +38,9 @@ async function compare(turn, context, send) {
   }
 }
 
-// Fills in `attempt.turn`, and keeps `attempt.progress` current: `isLoading`, or what `stream` reports of a chunk.
+// Fills in `attempt.turn` by its `settings`. Keeps `attempt.progress` current: `isLoading`, or what `stream` reports.
 // `history` has the turns that the model is to see. `repeatedTurn` is the original of a repetition.
-export async function generate({ attempt, history, repeatedTurn, settings, signal, onProgress }) {
+export async function generate({ attempt, history, repeatedTurn, signal, onProgress }) {
   const { turn, askedModel } = attempt;
   const { name, isLoaded, contextTokens } = await describeModel(askedModel, signal);
   await checkTextSize(turn).catch((error) => Promise.reject(new Error(`This message ${error.message}.`)));
@@ -55,7 +55,7 @@ export async function generate({ attempt, history, repeatedTurn, settings, signa
   onProgress();
 
   const exchanges = history.map((earlier) => ({ prompt: earlier, answerText: answerText(earlier) }));
-  const context = new ContextWindow(settings.system, exchanges, repeatedTurn ?? turn, turn.droppedTurns);
+  const context = new ContextWindow(turn.settings.system, exchanges, repeatedTurn ?? turn, turn.droppedTurns);
   const onChunk = (progress) => {
     // A drop counts only once the server has accepted the shorter prompt.
     if (context.droppedTurns !== turn.droppedTurns) {
@@ -65,7 +65,7 @@ export async function generate({ attempt, history, repeatedTurn, settings, signa
     attempt.progress = progress;
     onProgress();
   };
-  const chosenFields = requestFields(settings);
+  const chosenFields = requestFields(turn.settings);
   const send = async (fields) => {
     attempt.progress = { ...attempt.progress, isPending: true }; // a queued request has no chunk before a heartbeat
     const result = await stream(name, { ...chosenFields, ...fields }, turn.answers[turn.results.length], signal, onChunk);

@@ -1,13 +1,14 @@
 // Persists one conversation in two stores. The API key is never stored.
 //
-// The tab's sessionStorage has everything that is not saved: the unsent prompt (`draft`), a turn being edited, the
+// The tab's sessionStorage has everything that is not saved: the unsent prompt (`draft`), rewritten questions, the
 // running answer (`attempt`), and any unsaved content. A saved chat has a `record` in the database (IndexedDB).
 // Content is saved there only if the user asks for that, since the next person at the computer would find it.
 // No write replaces a revision that this tab has not seen, and none restores a chat that another tab has deleted.
 
-import { deleteChat, randomId, readChat, writeChat } from "./chat_store.mjs";
+import { deleteChat, readChat, writeChat } from "./chat_store.mjs";
 import { Conversation } from "./conversation.mjs";
 import { generate } from "./generation.mjs";
+import { randomId } from "./ids.mjs";
 import { readPreference } from "./preferences.mjs";
 import { removeEntry, writeEntry } from "./tab_store.mjs";
 
@@ -89,8 +90,8 @@ export class Keeper {
   }
 
   async save() {
-    if (!this.conversation.turns.length) return;
     if (!this.record) {
+      if (!this.conversation.turns.length) return;
       this.record = newRecord();
       this.hasUnsavedChanges = true;
       this.conflict = null;
@@ -157,7 +158,7 @@ export class Keeper {
   }
 
   get #isInUse() {
-    return this.conversation.isRunning || Boolean(this.conversation.edit) || this.hasUnsavedChanges;
+    return this.conversation.isRunning || Boolean(this.conversation.editedId) || this.hasUnsavedChanges;
   }
 
   #takeStoredVersion(stored, waitsWhileInUse = false) {
@@ -172,10 +173,11 @@ export class Keeper {
     this.keepInTab();
   }
 
-  // If another tab has changed the record, both versions must stay, so this one gets a record of its own.
+  // If another tab has changed the record, both versions must stay, so this one gets a record and a title of its own.
   #loseRecord(conflict) {
     this.conflict = conflict;
     this.record = conflict === "changed" ? newRecord() : null;
+    if (conflict === "changed") this.conversation.copyNumber++;
     this.saveError = null;
     this.#isOutdated = false;
   }

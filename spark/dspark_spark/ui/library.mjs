@@ -5,6 +5,7 @@ import { $, action, element, fill, setAvailable } from "./dom.mjs";
 import { savesEveryChat } from "./keeper.mjs";
 import { writePreference } from "./preferences.mjs";
 import { downloadTranscript } from "./transcript.mjs";
+import { isAnswered } from "./turns.mjs";
 
 const CONFLICT_NOTES = {
   changed: "Another tab has changed this chat, so this version is saved as a copy.",
@@ -17,15 +18,16 @@ function describeStorageProblem({ saveError, isAtRisk, record, conversation }) {
   }
   if (saveError) return "The latest changes are not saved: the browser refuses. Let this site store data, or download the chat.";
   if (!isAtRisk) return null;
-  const steps = [...(conversation.hasUnsentWork ? ["get this message answered"] : []), ...(record ? [] : ["press Save"])];
+  const steps = [...(conversation.hasUnsentWork ? ["send this message"] : []), ...(record ? [] : ["press Save"])];
   const remedy = steps.length ? `, or ${steps.join(" and ")}` : "";
   return `This tab's storage is full, so a reload would lose the latest changes. Delete chats that are not saved${remedy}.`;
 }
 
 function describeState({ keeper, savedAtMs }) {
   const states = [];
+  const lastTurn = keeper?.conversation.turns.at(-1);
   if (keeper?.conversation.isRunning) states.push(element("b", "good writing", "Writing…"));
-  else if (keeper?.conversation.attempt) states.push(element("b", "bad", "Not answered"));
+  else if (lastTurn && !isAnswered(lastTurn)) states.push(element("b", "bad", "Not answered"));
   if (keeper && describeStorageProblem(keeper)) states.push(element("b", "bad", "Not stored"));
   const time = savedAtMs && new Date(savedAtMs).toLocaleString(undefined, { dateStyle: "medium", timeStyle: "short" });
   return [...states.flatMap((state) => [state, " · "]), time || "Not saved"];

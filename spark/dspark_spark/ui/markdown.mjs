@@ -12,9 +12,9 @@ import { verbatim } from "./verbatim.mjs";
 const MAX_NESTING = 12; // deeper quotes and lists stay plain text, since at its own limit the parser would drop them
 const MAX_MARKUP_CHARACTERS = 200; // the characters that the search for a piece may skip in the source
 
-// No text is hidden: HTML, images, link definitions and addresses all stay visible as text.
-// Without `text_join`, an entity or an escape keeps its spelling, by which it is found in the source.
-const parser = new MarkdownIt().disable(["reference", "image", "autolink", "text_join"]);
+// No text is hidden: HTML, entities, images, link definitions and addresses all stay visible as text.
+// Without `text_join`, an escape keeps its spelling, by which it is found in the source.
+const parser = new MarkdownIt().disable(["reference", "image", "autolink", "entity", "text_join"]);
 parser.use(formulas).use(tableBars).use(verbatim);
 const paragraph = parser.block.ruler.getRules("").at(-1);
 parser.block.ruler.before("table", "deep", (state, ...lines) => state.level >= MAX_NESTING && paragraph(state, ...lines));

@@ -5,6 +5,7 @@ export const EMPTY_PROMPT = { question: "", images: [], files: [] };
 
 export const promptOf = ({ question = "", images = [], files = [] }) => ({ question, images, files });
 export const isBlank = ({ question, images, files }) => !question.trim() && !images.length && !files.length;
+export const isSamePrompt = (first, second) => JSON.stringify(promptOf(first)) === JSON.stringify(promptOf(second));
 
 function quoteFile({ name, text }) {
   let fence = "```";

@@ -6,6 +6,7 @@ import { forModel, getJson } from "./api.mjs";
 import { $, element, fill } from "./dom.mjs";
 import { answeringModel, cardOf, cards, hasSeveralModels } from "./models.mjs";
 import { readPreference, writePreference } from "./preferences.mjs";
+import { isAnswered } from "./turns.mjs";
 
 let advice = null; // its `text`, and the `turns` of the conversation below which it is shown
 let adviceAskedFor = null; // a model's name
@@ -45,7 +46,8 @@ function adviseOnce(text, turns) {
 }
 
 function noteOn(name, turns) {
-  const facts = turns.at(-1)?.model === name ? turns.at(-1)?.results.at(-1)?.facts : null;
+  const latest = turns.findLast(isAnswered);
+  const facts = latest?.model === name ? latest?.results.at(-1)?.facts : null;
   if (facts?.is_base_model) return [`${name} has no chat template, so it continues your text.`];
   adviseOnce(facts?.note, turns);
   if (advice?.turns !== turns) return [];
@@ -56,7 +58,7 @@ export function showModel({ model, turns }) {
   const name = answeringModel(model);
   showMenu(name);
   fill("model-note", noteOn(name, turns));
-  const isOther = turns.length && model && name && model !== name;
+  const isOther = turns.some(isAnswered) && model && name && model !== name;
   fill("saved-model-note", isOther ? [`This chat was held with ${model}, and goes on with ${name}.`] : []);
 }
 

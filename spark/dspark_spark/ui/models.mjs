@@ -40,6 +40,7 @@ export async function fetchState(askedName, signal) {
     const name = answeringModel(askedName);
     if (cardOf(name) && isLoaded(name)) state = await getJson(forModel("ui/state", name), signal);
   } catch (error) {
+    if (error.code === "no_free_connection") throw error;
     if (error.code !== "model_not_loaded") {
       cards = []; // the server may come back with other models
       throw error;

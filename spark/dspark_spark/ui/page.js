@@ -18,6 +18,7 @@ const chats = new Chats();
 const library = new Library(chats);
 let view = null;
 let latestRefresh = 0;
+let isKeySubmitted = false;
 
 const shownConversation = () => chats.shown.conversation;
 const showError = (error) => fill("trouble", [error.message]);
@@ -40,6 +41,8 @@ function draw(changeKind) {
 function showLogin(isNeeded) {
   if (isNeeded === !$("login").hidden) return;
   const hadFocus = $("login").contains(document.activeElement);
+  // A key works as soon as it is typed. If the focus then moved on, the user's Enter would send the message instead.
+  if (hadFocus && !isKeySubmitted) return;
   $("login").hidden = !isNeeded;
   if (isNeeded && !$("key").value && !$("prompt").value) $("key").focus();
   if (hadFocus) $("prompt").focus();
@@ -55,7 +58,7 @@ async function refresh() {
   );
   if (state) await fetchAdvice(conversation, signal);
   if (thisRefresh !== latestRefresh) return; // it was for another key or model
-  fill("trouble", error ? [error.message] : []);
+  fill("trouble", error && error.code !== "no_free_connection" ? [error.message] : []);
   showLogin(error?.code === "invalid_api_key");
   showDashboard(state, error ? `Unknown. ${error.message}` : explainMissingState(conversation.model));
   showPlacement(state);
@@ -73,7 +76,8 @@ function setColours(colours) {
   document.body.dataset.colours = colours;
 }
 
-function useKey() {
+function useKey({ isSubmitted }) {
+  isKeySubmitted = isSubmitted;
   setApiKey($("key").value);
   refresh().catch(showError);
 }
@@ -94,10 +98,10 @@ $("prompt").focus();
 
 document.addEventListener("click", ignoreRepeatedClick, { capture: true });
 document.oncopy = copySelection;
-$("key").oninput = useKey;
+$("key").oninput = () => useKey({ isSubmitted: false });
 $("login").onsubmit = (event) => {
   event.preventDefault();
-  useKey();
+  useKey({ isSubmitted: true });
 };
 for (const example of $("examples").children) {
   example.onclick = () => {

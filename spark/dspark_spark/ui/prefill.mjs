@@ -1,6 +1,7 @@
 // The progress of a long prefill, as a bar in the place of the answer that it delays.
 
-import { element, following } from "./dom.mjs";
+import { element } from "./dom.mjs";
+import { following } from "./scrolling.mjs";
 
 const SHOWN_AFTER_MS = 1000; // a shorter prefill would only flicker
 

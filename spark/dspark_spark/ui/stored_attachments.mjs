@@ -1,25 +1,36 @@
-// Takes the attachments out of a chat's turns for storing, and puts them back.
-// In a stored turn, an image is `{ id }` and a file is `{ name, id }`. Release 0.7.0 stored the contents there.
+// Takes the attachments out of a chat's turns for storing, and puts them back. A system prompt counts as one, since each
+// turn repeats it. In a stored turn, an image or a system prompt is `{ id }` and a file is `{ name, id }`.
+// Release 0.7.0 stored the contents there.
 
-function mapAttachments(turns, mapImage, mapFile) {
-  return turns.map((turn) => ({ ...turn, images: turn.images?.map(mapImage), files: turn.files?.map(mapFile) }));
+import { allTurns } from "./versions.mjs";
+
+function mapAttachments(turns, mapString, mapFile) {
+  return turns.map((turn) => ({
+    ...turn,
+    images: turn.images?.map(mapString),
+    files: turn.files?.map(mapFile),
+    settings: turn.settings?.system ? { ...turn.settings, system: mapString(turn.settings.system) } : turn.settings,
+    otherVersions: turn.otherVersions?.map((version) => mapAttachments(version, mapString, mapFile)),
+  }));
 }
 
-// Returns the set of the images' data URLs and the files' texts.
-export function listContents(turns) {
-  return new Set(turns.flatMap(({ images = [], files = [] }) => [...images, ...files.map((file) => file.text)]));
+function contentsOf({ images = [], files = [], settings }) {
+  return [...images, ...files.map((file) => file.text), ...(settings?.system ? [settings.system] : [])];
 }
+
+// Returns the set of the images' data URLs, the files' texts and the system prompts.
+export const listContents = (turns) => new Set(allTurns(turns).flatMap(contentsOf));
 
 // Returns the turns with ids in place of their attachments. `ids` is a map by content.
 export function detachContents(turns, ids) {
-  const detachImage = (url) => ({ id: ids.get(url) });
+  const detachString = (content) => ({ id: ids.get(content) });
   const detachFile = ({ name, text }) => ({ name, id: ids.get(text) });
-  return mapAttachments(turns, detachImage, detachFile);
+  return mapAttachments(turns, detachString, detachFile);
 }
 
 // Returns stored turns of any release with their attachments. `contents` is a map by id.
 export function attachContents(turns, contents) {
-  const attachImage = (image) => (image.id ? contents.get(image.id) : image);
+  const attachString = (stored) => (stored.id ? contents.get(stored.id) : stored);
   const attachFile = (file) => (file.id ? { name: file.name, text: contents.get(file.id) } : file);
-  return mapAttachments(turns, attachImage, attachFile);
+  return mapAttachments(turns, attachString, attachFile);
 }

@@ -1,8 +1,9 @@
 // Stores this tab's conversations in `sessionStorage`, which survives a reload and ends with the tab.
 // Each conversation has one entry, so a write that fails leaves the earlier version intact. keeper.mjs defines an entry.
-// An entry has the turns, the unsent prompt (`draft`), a turn being edited, and the running answer (`attempt`).
+// An entry has the turns, the unsent prompt (`draft`), rewritten questions, and the running answer (`attempt`).
 // Its `contents` are the attached images and files, which the prompts refer to by id.
 
+import { randomId } from "./ids.mjs";
 import { promptOf } from "./messages.mjs";
 import { attachContents, detachContents, listContents } from "./stored_attachments.mjs";
 import { upgradeTurn } from "./turns.mjs";
@@ -12,8 +13,8 @@ const SHOWN_KEY = `dspark shown chat ${location.pathname}`; // one proxy may hav
 
 const keyOf = (id) => `dspark chat ${id} ${location.pathname}`;
 
-// Earlier releases kept one chat for a tab, under the id 1.
-function upgradeEntry({ fields, model, savedAs, unsavedChanges = 1, turns }) {
+// Early releases kept one chat for a tab, under the id 1.
+function upgradeSingleChat({ fields, model, savedAs, unsavedChanges = 1, turns }) {
   const [system, temperature, length, question, reasoning = ""] = fields;
   return {
     model: savedAs?.model ?? model,
@@ -25,15 +26,29 @@ function upgradeEntry({ fields, model, savedAs, unsavedChanges = 1, turns }) {
   };
 }
 
+// Up to release 0.10.0, an `edit` and an `attempt` named their turn by its index, which `upgradeTurn` makes its id.
+// A failed attempt stayed there, and its prompt was back in the draft unless it was to replace a turn.
+function upgradeIndices({ turns, edit, attempt, ...entry }) {
+  const { turn, index, replacedCount, isRunning, askedModel } = attempt ?? {};
+  const upgradedTurn = { ...turn, id: randomId(), replacesId: replacedCount ? `${index}` : undefined };
+  return {
+    ...entry,
+    turns: turns?.map(upgradeTurn),
+    rewrites: edit ? { [edit.index]: edit.prompt } : {},
+    editedId: edit && `${edit.index}`,
+    attempt: isRunning || replacedCount ? { turn: upgradedTurn, askedModel } : null,
+  };
+}
+
 // Returns the entry with each of its prompts changed. `change` takes and returns a list of them.
 function changePrompts(entry, change) {
-  const { turns, draft, edit, attempt } = entry;
+  const { turns, draft, rewrites, attempt } = entry;
   const changeOne = (prompt) => change([prompt])[0];
   return {
     ...entry,
     turns: turns && change(turns),
     draft: changeOne(draft),
-    edit: edit && { ...edit, prompt: changeOne(edit.prompt) },
+    rewrites: Object.fromEntries(Object.entries(rewrites).map(([id, prompt]) => [id, changeOne(prompt)])),
     attempt: attempt && { ...attempt, turn: changeOne(attempt.turn) },
   };
 }
@@ -53,16 +68,17 @@ export function readEntries() {
   const ids = keys.map((key) => key.split(" ")[2]).filter((id, index) => keyOf(id) === keys[index]);
   const readEntry = (id) => {
     const { contents, ...entry } = JSON.parse(sessionStorage.getItem(keyOf(id)));
-    if (entry.fields) return [id, upgradeEntry(entry)];
-    return [id, changePrompts(entry, (prompts) => attachContents(prompts, new Map(Object.entries(contents))))];
+    if (entry.fields) return [id, upgradeSingleChat(entry)];
+    const upgraded = entry.rewrites ? entry : upgradeIndices(entry);
+    return [id, changePrompts(upgraded, (prompts) => attachContents(prompts, new Map(Object.entries(contents))))];
   };
   return ids.map((id) => orNull(() => readEntry(id))).filter(Boolean);
 }
 
-// Returns whether the entry was stored. It has each attachment once, although an edit or an attempt repeats its turn's.
+// Returns whether the entry was stored. It has each attachment once, although a rewrite or an attempt repeats its turn's.
 export function writeEntry(id, entry) {
-  const { turns = [], draft, edit, attempt } = entry;
-  const contents = [...listContents([...turns, draft, edit?.prompt ?? {}, attempt?.turn ?? {}])];
+  const { turns = [], draft, rewrites, attempt } = entry;
+  const contents = [...listContents([...turns, draft, ...Object.values(rewrites), attempt?.turn ?? {}])];
   // Without this check, every pause in typing would serialise all of a chat's images, only for the write to fail.
   if (contents.reduce((sum, content) => sum + content.length, 0) > MAX_CHARACTERS) return false;
   const ids = new Map(contents.map((content, index) => [content, `${index}`]));

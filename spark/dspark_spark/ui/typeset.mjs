@@ -2,7 +2,7 @@
 // Some inputs keep the libraries busy for minutes, so they run in a web worker that is ended at a deadline.
 // An element shows its source until the result comes, and for good if none does.
 
-import { following } from "./dom.mjs";
+import { following } from "./scrolling.mjs";
 
 const JOB_DEADLINE_MS = 5000; // generous, since the model may be using every core
 const LOAD_DEADLINE_MS = 60_000;

@@ -90,12 +90,10 @@ const LITERAL_BRACKET = new RegExp(
   anyOf(
     raw`(?<=[A-Za-z0-9\]]|[A-Za-z0-9_]_)\[(?![^[\]]*\]\(https?://)`, // calls[0](x)
     raw`\[(?=${RANGE}|[&=]?\])(?![^[\]]*\]\(https?://)`, // [a-z](x), or a lambda of C++
-    raw`\[(?=[^[\]]*\]\([^[)]*\\)`, // the parser would take a backslash in the link's target for an escape
+    raw`\[(?=[^[\]]*\]\([^[)]*(\\|&#?[A-Za-z0-9]+;))`, // the parser would decode an escape or entity in a link's target
   ),
   "y",
 );
-// An entity with which HTML and XML escape their own syntax. It stays text, as their tags do.
-const LITERAL_ENTITY = /&(?:lt|gt|amp|quot|apos);/y;
 // The target of a link, unlike the group in `[ab](x|y)`.
 const ADDRESS = /^([A-Za-z]+:|[#/]|\.\.?\/|[^\s.*+?|/]+[./]|[^*+?|]+$)/;
 const CRONTAB_FIELD = raw`(\*|[0-9][-,0-9]*)(/[0-9]+)?`;
@@ -157,7 +155,6 @@ export function verbatim(parser) {
   };
   parser.inline.ruler.before("escape", "literal_backslash", readBackslash);
   parser.inline.ruler.before("link", "literal_bracket", (state, silent) => takeAsText(LITERAL_BRACKET, state, silent));
-  parser.inline.ruler.before("entity", "literal_entity", (state, silent) => takeAsText(LITERAL_ENTITY, state, silent));
   parser.validateLink = (target) => ADDRESS.test(target);
   const paragraph = parser.block.ruler.getRules("").at(-1);
   parser.block.ruler.before("blockquote", "line_of_code", (state, line, endLine) => {

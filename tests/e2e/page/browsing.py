@@ -45,6 +45,7 @@ def reload(page):
 
 def enter_key(page):
     page.fill("#key", API_KEY)
+    page.press("#key", "Enter")
     page.wait_for_selector("#login", state="hidden")
 
 
@@ -86,6 +87,10 @@ def delete(page, title, nth=0):
     page.keyboard.press("Escape")
 
 
+def questions(page):
+    return page.locator(".user").all_text_contents()
+
+
 def answers(page):
     return page.locator(".answer").all_text_contents()
 
@@ -109,6 +114,17 @@ def send(page, text):
     page.press("#prompt", "Enter")
 
 
+def rewrite(page, index, text):
+    """Open the editor of a turn, and type into it."""
+    page.click(f".turn:nth-child({index + 1}) .question button")
+    page.fill("#rewrite", text)
+
+
+def send_edit(page, index, text):
+    rewrite(page, index, text)
+    page.press("#rewrite", "Enter")
+
+
 def attach(page, name, content):
     page.set_input_files("#files", {"name": name, "mimeType": "application/octet-stream", "buffer": content})
     page.wait_for_selector(f"#attachments :text('{name}')")
@@ -123,6 +139,12 @@ def save_first_turn(page):
     say(page, "first", 1)
     page.click("#save")
     page.wait_for_selector(SAVED)
+
+
+def save_every_chat(page):
+    page.click("#list")
+    page.check("#save-all")
+    page.keyboard.press("Escape")
 
 
 def answer_with(page, *texts):

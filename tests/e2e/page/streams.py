@@ -1,5 +1,7 @@
 """Answers that a test writes piece by piece. Playwright's routes answer all at once, so this replaces `fetch`."""
 
+from tests.e2e.page.browsing import SAVED, answer_with, save_first_turn, say
+
 _REPLACE_FETCH = """{
     const realFetch = window.fetch;
     window.streams = [];
@@ -53,3 +55,18 @@ class Stream:
     def cut(self):
         """End the stream as a server does that dies."""
         self._handle.evaluate("stream => stream.cut()")
+
+
+def save_turns(page, count):
+    """Save a chat with the answers A, B and so on to "first", "second" and "third". Return the further streams."""
+    answer_with(page, *"ABC"[:count])
+    save_first_turn(page)
+    for number, question in enumerate(["second", "third"][: count - 1], 2):
+        say(page, question, number)
+    page.wait_for_selector(SAVED)
+    return Streams(page)
+
+
+def write_fragment(page, stream):
+    stream.write("fragment")
+    page.wait_for_selector(".running :text-is('fragment')")

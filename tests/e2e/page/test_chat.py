@@ -5,7 +5,18 @@ import json
 import pytest
 
 from tests.e2e.operating.conftest import API_KEY
-from tests.e2e.page.browsing import STATE_WITH_IMAGES, answer_with, attach, delete, enter_key, new_chat, reload, say
+from tests.e2e.page.browsing import (
+    STATE_WITH_IMAGES,
+    answer_with,
+    attach,
+    delete,
+    enter_key,
+    new_chat,
+    reload,
+    rewrite,
+    say,
+    send_edit,
+)
 from tests.support.image_files import data_url, plain_file
 from tests.support.markdown_texts import DEEP, HOSTILE, TOUR
 
@@ -135,12 +146,8 @@ def test_editing_and_regenerating_replace_turns_unless_no_answer_comes(page):
     say(page, "b", 2)
     page.click(".regenerate:visible")
     page.wait_for_selector(".turn:has(.answer :text-is('C')) .note:not(:empty)")
-    page.click(".edit >> nth=0")
-    assert page.input_value("#prompt") == "a"
-    page.press("#prompt", "Escape")
-    assert (page.input_value("#prompt"), page.locator(".answer").all_inner_texts()) == ("", ["A", "C"])
-    page.click(".edit >> nth=0")
-    say(page, "d", 1)
+    assert page.locator(".answer").all_inner_texts() == ["A", "C"]
+    send_edit(page, 0, "d")
     page.click(".regenerate")
     page.wait_for_selector(".note .bad")
     assert page.locator(".answer").all_inner_texts() == ["D", ""]
@@ -154,14 +161,12 @@ def test_a_failed_replacement_is_tried_again_in_the_same_place(page):
     say(page, "b", 2)
     for _ in range(2):
         page.click(".regenerate:visible")
-        page.wait_for_selector(".failed .bad")
-    assert page.input_value("#prompt") == ""
+        page.wait_for_selector(".provisional .bad")
     page.click(".regenerate:visible")
     page.wait_for_selector(".turn:has(.answer :text-is('C')) .note:not(:empty)")
     assert page.locator(".answer").all_inner_texts() == ["A", "C"]
-    page.click(".edit >> nth=0")
-    say(page, "d", 3)
-    page.press("#prompt", "Enter")
+    send_edit(page, 0, "d")
+    page.click(".provisional .retry")
     page.wait_for_selector(".turn:only-child:has(.answer :text-is('D'))")
     sent = ["".join(message["content"] for message in body["messages"]) for body in asked]
     assert sent == ["a", *["aAb"] * 4, "d", "d"]
@@ -170,11 +175,10 @@ def test_a_failed_replacement_is_tried_again_in_the_same_place(page):
 def test_keys_that_end_a_composition_neither_send_nor_cancel_an_edit(page):
     answer_with(page, "A")
     say(page, "a", 1)
-    page.click(".edit")
-    page.fill("#prompt", "明日の天気")
+    rewrite(page, 0, "明日の天気")
     for key in ("Enter", "Escape"):  # as in Safari, where `isComposing` is already false
-        page.dispatch_event("#prompt", "keydown", {"key": key, "keyCode": 229})
-    assert page.input_value("#prompt") == "明日の天気"
+        page.dispatch_event("#rewrite", "keydown", {"key": key, "keyCode": 229})
+        assert page.is_visible("#editor")
 
 
 def test_the_plain_view_has_neither_draft_colours_nor_traces_and_is_remembered(page):
@@ -309,7 +313,7 @@ def test_images_are_pasted_dropped_attached_and_kept_with_their_message(page):
 
     page.click(".turn:first-child .edit")
     assert page.locator(".attachment").count() == 2
-    page.click(".turn:first-child .edit")
+    page.click("#close-edit")
     assert page.locator(".attachment").count() == 0
 
 
@@ -323,8 +327,12 @@ def test_a_server_without_images_says_why_and_the_message_is_not_lost(page):
     note = page.inner_text(".note:not(:empty)")
     assert "it takes no images, because" in note
     assert "messages[" not in note
-    assert page.input_value("#prompt") == "What is this?"
-    assert page.locator(".attachment").count() == 1
+    page.click(".unanswered .edit")
+    page.click("#editor .attachment button")
+    asked = answer_with(page, "A")
+    page.click("#send-edit")
+    page.wait_for_selector(".answered:only-child")
+    assert asked[0]["messages"] == [{"role": "user", "content": "What is this?"}]
 
 
 def test_a_text_file_is_sent_with_its_name_and_kept_with_its_message(page):

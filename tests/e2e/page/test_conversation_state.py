@@ -1,4 +1,4 @@
-"""A conversation's state, alone in Node: what becomes of the turns and of the user's text when an answer ends early."""
+"""A conversation's state, alone in Node: neither its turns nor the user's text get lost."""
 
 import pytest
 
@@ -7,46 +7,129 @@ from tests.e2e.page.node import run_script
 SCRIPT = """
 import { Conversation } from "./conversation.mjs";
 import { answerText } from "./turns.mjs";
-const turnOf = (question, text) => ({ question, answers: [[["text", text, false]]], results: [{}] });
+const turnOf = (question, text) => ({ id: question, question, answers: [[["text", text, false]]], results: [{}] });
 const generate = ({ attempt }) => {
   if (cases.text) attempt.turn.answers[0].push(["text", cases.text, false]);
   return new Promise(() => {});
 };
 const chat = new Conversation(generate, { turns: [turnOf("a", "A"), turnOf("b", "B")] });
 if (cases.isEdit) chat.beginEdit(chat.turns[0]);
-chat.changeUnsent({ question: "sent" });
-chat.send();
-chat.changeUnsent({ question: "typed" });
+chat.changeUnsent(chat.editedId, { question: "sent" });
+if (cases.isEdit) chat.sendEdit();
+else chat.send();
+chat.changeUnsent(null, { question: "typed" });
 const reloaded = new Conversation(generate, JSON.parse(JSON.stringify({ ...chat.content, ...chat.unsentState })));
 if (cases.isChangedElsewhere) reloaded.replaceContent({ turns: [turnOf("c", "C")] });
 reloaded.stop();
-console.log(JSON.stringify([reloaded.turns.map(answerText), reloaded.edit?.prompt.question, reloaded.draft.question]));
+const turns = reloaded.turns.map((turn) => `${turn.question}:${answerText(turn)}`);
+console.log(JSON.stringify([turns, reloaded.draft.question]));
 """
 
 
 @pytest.mark.parametrize(
-    ("case", "answers", "edit", "draft"),
+    ("case", "turns", "draft"),
     [
-        ({}, ["A", "B"], None, "sent\n\ntyped"),
-        ({"text": "fragment"}, ["A", "B", "fragment"], None, "typed"),
-        ({"text": "fragment", "isEdit": True}, ["A", "B"], "sent", "typed"),
-        ({"text": "fragment", "isEdit": True, "isChangedElsewhere": True}, ["C"], None, "sent\n\ntyped"),
+        ({}, ["a:A", "b:B", "sent:"], "typed"),
+        ({"text": "fragment"}, ["a:A", "b:B", "sent:fragment"], "typed"),
+        ({"text": "fragment", "isEdit": True}, ["a:A", "b:B", "sent:fragment"], "typed"),
+        ({"text": "fragment", "isEdit": True, "isChangedElsewhere": True}, ["c:C"], "sent\n\ntyped"),
     ],
 )
-def test_a_reload_loses_neither_the_sent_question_nor_the_next_draft(case, answers, edit, draft):
-    assert run_script(SCRIPT, case) == [answers, edit, draft]
+def test_a_reload_loses_neither_the_sent_question_nor_the_next_draft(case, turns, draft):
+    assert run_script(SCRIPT, case) == [turns, draft]
 
 
-def test_a_question_whose_answer_ends_within_its_reasoning_returns_with_its_file():
-    script = """
-    import { Conversation } from "./conversation.mjs";
-    const generate = ({ attempt: { turn } }) => {
-      turn.answers[0].push(["thought", "Let me think", false]);
-      turn.results.push({ isCut: true });
+# Does what the page's buttons offer, at random. After each step it looks for every word as a user would: in the boxes,
+# and in the turns of a copy of the chat, on which it presses Undo and Redo. Only a fragment that was never kept may go.
+RANDOM_USE = """
+import { Conversation } from "./conversation.mjs";
+import { answerText, hasAnswerText, isAnswered, isProvisional } from "./turns.mjs";
+
+const copyOf = (chat, generate) =>
+  new Conversation(generate, JSON.parse(JSON.stringify({ ...chat.content, ...chat.unsentState, attempt: null })));
+
+function findWords(chat, firstIndex, found) {
+  for (const [index, turn] of chat.turns.entries()) {
+    if (index < firstIndex) continue;
+    const texts = [turn.question, answerText(turn), chat.unsent(turn.id).question];
+    for (const word of texts.join(" ").split(/\\s+/)) found.add(word);
+    for (let version = 0; version <= turn.otherVersions?.length; version++) {
+      if (version === turn.versionIndex) continue;
+      const other = copyOf(chat);
+      other.switchVersion(other.turns[index], version);
+      other.turns[index] = { ...other.turns[index], otherVersions: undefined };
+      findWords(other, index, found);
+    }
+  }
+  return found;
+}
+
+async function play(seed, used) {
+  const below = (limit) => (seed = (seed * 48271) % 2147483647) % limit;
+  const pick = (list) => list[below(list.length)];
+  const words = new Set();
+  let wordCount = 0;
+  let stream;
+  const generate = ({ attempt }) => (stream = { turn: attempt.turn, ...Promise.withResolvers() }).promise;
+  let chat = new Conversation(generate);
+  const type = (id) => {
+    const word = `q${wordCount++}`;
+    words.add(word);
+    chat.changeUnsent(id, { question: `${chat.unsent(id).question} ${word}` });
+  };
+  const write = () => hasAnswerText(stream.turn) || stream.turn.answers[0].push(["text", `a${wordCount++}`, false]);
+  const finish = () => {
+    write();
+    stream.turn.results.push({});
+    stream.resolve();
+    words.add(answerText(stream.turn));
+  };
+  const reload = () => {
+    chat = Object.assign(copyOf(chat, generate), { attempt: structuredClone(chat.attempt) });
+    chat.stop();
+  };
+  const whileRunning = { write, finish, stop: () => chat.stop(), fail: () => stream.reject(new Error()) };
+  const offered = () => {
+    const always = { type: () => type(null), send: () => (type(null), void chat.send()), reload };
+    if (chat.isRunning) return { ...always, ...whileRunning };
+    const turn = pick(chat.turns);
+    const provisional = chat.turns.find(isProvisional);
+    const edit = () => (chat.beginEdit(turn), type(turn.id));
+    return {
+      ...always,
+      ...(turn && !isProvisional(turn) && { edit, sendEdit: () => (edit(), void chat.sendEdit()) }),
+      ...(turn && isAnswered(turn) && { regenerate: () => void chat.regenerate(turn) }),
+      ...(turn && !isAnswered(turn) && { retry: () => void chat.answer(turn) }),
+      ...(turn?.otherVersions && { undoOrRedo: () => chat.switchVersion(turn, below(turn.otherVersions.length + 1)) }),
+      ...(chat.editedId && { escape: () => chat.closeEdit() }),
+      ...(provisional && { dismiss: () => chat.dismiss() }),
+      ...(provisional && hasAnswerText(provisional) && { keep: () => chat.keep(provisional) }),
     };
-    const chat = new Conversation(generate, { draft: cases });
-    await chat.send();
-    console.log(JSON.stringify([chat.turns, chat.draft]));
-    """
-    prompt = {"question": "Summarise it.", "images": [], "files": [{"name": "notes.txt", "text": "notes"}]}
-    assert run_script(script, prompt) == [[], prompt]
+  };
+  const steps = [];
+  while (steps.length < 60) {
+    const [name, act] = pick(Object.entries(offered()));
+    steps.push(name);
+    used.add(name);
+    const draft = chat.draft.question;
+    act();
+    await new Promise(setImmediate);
+    for (const turn of chat.turns.filter(isAnswered)) words.add(answerText(turn));
+    const found = findWords(chat, 0, new Set(chat.draft.question.split(" ")));
+    const lost = [...words.difference(found)];
+    const hasBoxChanged = !["type", "send"].includes(name) && chat.draft.question !== draft;
+    if (lost.length || hasBoxChanged) return { steps, lost, hasBoxChanged };
+  }
+}
+
+const used = new Set();
+const faults = [];
+for (const seed of cases) faults.push(await play(seed, used));
+console.log(JSON.stringify([faults.filter(Boolean).slice(0, 1), [...used]]));
+"""
+
+
+def test_random_use_loses_no_typed_word_and_no_answer():
+    faults, actions = run_script(RANDOM_USE, list(range(1, 41)))
+    assert faults == []
+    assert {"sendEdit", "regenerate", "retry", "undoOrRedo", "escape", "dismiss", "keep", "stop"} <= set(actions)

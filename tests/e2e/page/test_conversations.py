@@ -15,60 +15,52 @@ from tests.e2e.page.browsing import (
     open_tab,
     reload,
     resume,
+    rewrite,
+    save_every_chat,
     save_first_turn,
     say,
     send,
+    send_edit,
     stored_turns,
 )
-from tests.e2e.page.streams import Streams
+from tests.e2e.page.streams import Streams, save_turns, write_fragment
 
 pytestmark = pytest.mark.slow
 
 
-def save_two_turns(page):
-    """Save a chat with the answers A and B, and return the streams of the further answers."""
-    answer_with(page, "A", "B")
-    save_first_turn(page)
-    say(page, "second", 2)
-    page.wait_for_selector(SAVED)
-    return Streams(page)
-
-
-def write_fragment(page, stream):
-    stream.write("fragment")
-    page.wait_for_selector(".running :text-is('fragment')")
-
-
 def test_no_fragment_replaces_a_stored_turn_unless_the_user_keeps_it(page):
-    streams = save_two_turns(page)
+    streams = save_turns(page, 2)
+    saved = [("first", "A"), ("second", "B")]
     interruptions = [lambda _: page.click("#stop"), lambda _: reload(page), lambda stream: stream.cut()]
-    for is_edit in (False, True):
-        if is_edit:
-            page.click(".edit >> nth=0")
-            page.fill("#prompt", "rewritten")
+    for question in ("second", "rewritten"):
         for interrupt in interruptions:
-            page.click("#send" if is_edit else ".regenerate:visible")
+            if question == "rewritten":
+                send_edit(page, 0, question)
+            else:
+                page.click(".regenerate:visible")
             write_fragment(page, stream := streams.next())
             interrupt(stream)
-            page.wait_for_selector(".failed")
+            page.wait_for_selector(".provisional")
+            page.wait_for_selector(SAVED)
             assert answers(page) == ["A", "B", "fragment"]
-            assert page.input_value("#prompt") == ("rewritten" if is_edit else "")
-            assert stored_turns(page) == [[("first", "A"), ("second", "B")]]
+            assert stored_turns(page) == [[*saved, (question, "fragment")]]
     page.click(".keep")
     page.wait_for_selector(SAVED)
     assert stored_turns(page) == [[("rewritten", "fragment")]]
-    assert page.input_value("#prompt") == ""
+    page.click(".undo")
+    page.wait_for_selector(SAVED)
+    assert stored_turns(page) == [saved]
 
 
 def test_an_answer_goes_on_behind_another_chat_and_its_file_stays_with_it(page):
-    streams = save_two_turns(page)
+    streams = save_turns(page, 2)
     page.click(".regenerate:visible")
     write_fragment(page, regenerated := streams.next())
     new_chat(page)
     attach(page, "secret.txt", b"secret")
     send(page, "with a file")
     with_file = streams.next()
-    assert stored_turns(page) == [[("first", "A"), ("second", "B")]]
+    assert stored_turns(page) == [[("first", "A"), ("second", "B"), ("second", "")]]
     page.click("#list")
     page.wait_for_selector(".writing >> nth=1")
     page.keyboard.press("Escape")
@@ -81,8 +73,8 @@ def test_an_answer_goes_on_behind_another_chat_and_its_file_stays_with_it(page):
     send(page, "third")
     assert contents(streams.next().request) == ["first", "A", "second", "fragment and the rest", "third"]
     resume(page, "with a file")
-    assert page.input_value("#prompt") == "with a file"
-    assert "secret.txt" in page.inner_text("#attachments")
+    assert page.inner_text(".unanswered .user") == "with a file"
+    assert "secret.txt" in page.inner_text(".unanswered .attached")
 
 
 def test_a_file_beyond_the_servers_limit_is_refused_unsent_and_the_warning_stays(page):
@@ -98,17 +90,15 @@ def test_a_file_beyond_the_servers_limit_is_refused_unsent_and_the_warning_stays
 
 
 def test_a_draft_its_file_and_a_rewritten_question_outlast_regenerate_and_a_reload(page):
-    streams = save_two_turns(page)
+    streams = save_turns(page, 2)
     page.fill("#prompt", "draft")
     attach(page, "notes.txt", b"notes")
-    page.click(".edit >> nth=1")
-    page.fill("#prompt", "rewritten")
+    rewrite(page, 1, "rewritten")
     page.click(".regenerate:visible")
     streams.next().finish("C")
-    page.wait_for_selector(".edited :text-is('C')")
+    page.click(".answered:has(:text-is('C')) .resume-edit")
     reload(page)
-    assert page.input_value("#prompt") == "rewritten"
-    page.press("#prompt", "Escape")
+    assert page.input_value("#rewrite") == "rewritten"
     assert page.input_value("#prompt") == "draft"
     assert "notes.txt" in page.inner_text("#attachments")
 
@@ -126,27 +116,23 @@ def test_a_stopped_comparison_goes_on_with_its_complete_first_answer(page):
     assert contents(streams.next().request) == ["first", "complete", "complete"]
 
 
-def test_a_wrong_key_is_named_and_leaves_no_turn_behind(page):
+def test_a_wrong_key_is_named_and_the_message_can_be_sent_again(page):
     page.reload()
     assert "~/.config/dspark/api-key" in page.inner_text("#login")
     page.wait_for_selector("#key:focus")
     for key, code_point in ((f"\u201c{API_KEY}\u201d", "201C"), ("a\u2013b", "2013"), (f"{API_KEY}\u200b", "200B")):
         page.fill("#key", key)
         page.wait_for_selector(f"#trouble:has-text('does not know this API key'):has-text('U+{code_point}')")
-    page.fill("#prompt", "hello")
-    for _ in range(2):
-        page.click("#send")
-        page.wait_for_selector(".failed:has-text('API key')")
+    send(page, "hello")
+    page.wait_for_selector(".unanswered:has-text('API key')")
     enter_key(page)
     answer_with(page, "A")
-    page.click("#send")
+    page.click(".retry")
     page.wait_for_selector(".turn:only-child .regenerate")
 
 
 def test_a_chat_that_another_tab_deletes_says_so_and_stays_deleted(page):
-    page.click("#list")
-    page.check("#save-all")
-    page.keyboard.press("Escape")
+    save_every_chat(page)
     answer_with(page, "A", "B")
     say(page, "first", 1)
     page.wait_for_selector(SAVED)

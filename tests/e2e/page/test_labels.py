@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.e2e.page.browsing import answer_with, attach, save_first_turn
+from tests.e2e.page.browsing import answer_with, attach, rewrite, save_first_turn
 from tests.e2e.page.streams import Streams
 
 pytestmark = pytest.mark.slow
@@ -32,10 +32,17 @@ def test_a_controls_name_has_its_visible_label(page):
     page.click(".dismiss")
     page.wait_for_selector(".regenerate")
     pairs += controls.evaluate_all(VISIBLE_LABELS_AND_NAMES)
-    page.click(".edit")
+    rewrite(page, 0, "rewritten")
+    page.press("#rewrite", "Escape")
+    page.click(".regenerate")
+    streams.next().finish("whole")
+    page.wait_for_selector(".undo")
+    pairs += controls.evaluate_all(VISIBLE_LABELS_AND_NAMES)
+    page.click(".undo")
     page.click("#list")
     page.wait_for_selector(".delete")
     pairs += controls.evaluate_all(VISIBLE_LABELS_AND_NAMES)
 
-    assert {"Regenerate", "Keep this instead", "Dismiss", "Cancel", "Delete"} <= {label for label, _ in pairs}
+    expected = {"Regenerate", "Keep this instead", "Dismiss", "Send", "Resume edit", "Undo", "Redo", "Delete"}
+    assert expected <= {label for label, _ in pairs}
     assert {label for label, name in pairs if label.lower() not in name.lower()} == set()

@@ -92,7 +92,7 @@ def test_hostile_text_stays_text_and_none_is_dropped():
     for kept in (
         "<script>",
         "javascript:",
-        "&lt;b&gt; <script> &amp;amp;",
+        "&lt;b&gt; &#60;script&#62; &amp;amp;",
         "surplus",
         *(f"/fetched/{n}" for n in range(1, 10)),
     ):

@@ -3,6 +3,7 @@
 import random
 from dataclasses import dataclass, field
 from itertools import count
+from typing import NamedTuple
 
 import pytest
 
@@ -14,7 +15,9 @@ from tests.e2e.page.browsing import (
     new_chat,
     open_tab,
     reload,
+    save_every_chat,
     send,
+    send_edit,
     stored_turns,
 )
 from tests.e2e.page.streams import Stream, Streams
@@ -24,25 +27,37 @@ pytestmark = pytest.mark.slow
 
 STEPS = 40
 SCREEN = """() => [
-    [...document.querySelectorAll(".turn:not(.running, .failed) .answer")].map((answer) => answer.textContent),
+    [...document.querySelectorAll(".turn:not(.running) .answer")].map((answer) => answer.textContent),
     document.querySelector("#prompt").value,
 ]"""
 
 
+class Turn(NamedTuple):
+    question: str
+    answer: str = ""
+    is_provisional: bool = False
+
+
 @dataclass(eq=False)
 class Record:
-    """A saved chat. Its turns are pairs of a question and an answer."""
+    """A saved chat. Each write gives it a new list of turns."""
 
     turns: list
+    copy_number: int
+
+    @property
+    def title(self):
+        return self.turns[0].question + (f" (copy {self.copy_number})" if self.copy_number else "")
 
 
 @dataclass
 class Attempt:
+    """A running answer, whose turn is the chat's last. It is to take the place of the turns from `index` to `end`."""
+
     stream: Stream
-    question: str
-    index: int
     fragment: str
-    is_edit: bool
+    index: int
+    end: int
 
 
 @dataclass(eq=False)
@@ -67,41 +82,52 @@ class Tab:
         self.chats = [self.shown]
         self.draft_by_chat = {}
 
-    def begin(self, question, index, *, is_edit=False):
+    def begin(self, question, index=None):
+        """Follow the start of an answer, which replaces the turns from `index` on, if there is one."""
         stream = self.streams.next()
-        assert contents(stream.request) == [*(text for turn in self.shown.turns[:index] for text in turn), question]
-        self.shown.attempt = Attempt(stream, question, index, next(self.words), is_edit)
-        stream.write(self.shown.attempt.fragment)
-        self.page.wait_for_selector(f".running .answer :text-is('{self.shown.attempt.fragment}')")
+        turns = [turn for turn in self.shown.turns if not turn.is_provisional]
+        history = [text for turn in turns[:index] if turn.answer for text in turn[:2]]
+        assert contents(stream.request) == [*history, question]
+        self.store(self.shown, [*turns, Turn(question, is_provisional=index is not None)])
+        fragment = next(self.words)
+        if index is None:
+            self.shown.attempt = Attempt(stream, fragment, len(turns), len(turns))
+        else:
+            self.shown.attempt = Attempt(stream, fragment, index, self.answered_indices()[-1] + 1)
+        stream.write(fragment)
+        self.page.wait_for_selector(f".running .answer :text-is('{fragment}')")
+
+    def answered_indices(self):
+        turns = [turn for turn in self.shown.turns if not turn.is_provisional]
+        return [index for index, turn in enumerate(turns) if turn.answer]
 
     def send(self):
         send(self.page, question := next(self.words))
         self.draft_by_chat[self.shown] = ""
-        self.begin(question, len(self.shown.turns))
+        self.begin(question)
 
     def edit(self, index):
-        self.page.click(f".edit >> nth={index}")
-        send(self.page, question := next(self.words))
-        self.begin(question, index, is_edit=True)
+        send_edit(self.page, index, question := next(self.words))
+        self.begin(question, index)
 
     def regenerate(self):
         self.page.click(".regenerate:visible")
-        self.begin(self.shown.turns[-1][0], len(self.shown.turns) - 1)
+        index = self.answered_indices()[-1]
+        self.begin(self.shown.turns[index].question, index)
 
     def type(self):
         self.draft_by_chat[self.shown] = next(self.words)
         self.page.fill("#prompt", self.draft_by_chat[self.shown])
 
     def finish(self, chat):
-        chat.attempt.stream.finish("!")
-        self.commit(chat, chat.attempt.fragment + "!")
+        attempt = chat.attempt
+        attempt.stream.finish("!")
+        *turns, sent = chat.turns
+        turns[attempt.index : attempt.end] = [Turn(sent.question, attempt.fragment + "!")]
+        self.store(chat, turns)
 
     def stop(self):
         self.page.click("#stop")
-        attempt = self.shown.attempt
-        if attempt.is_edit:
-            assert self.page.input_value("#prompt") == attempt.question
-            self.page.press("#prompt", "Escape")
         self.interrupt(self.shown)
 
     def reload(self):
@@ -111,21 +137,19 @@ class Tab:
                 self.interrupt(chat)
 
     def interrupt(self, chat):
-        """Only an answer that replaces nothing is kept as a fragment."""
-        if chat.attempt.index == len(chat.turns):
-            self.commit(chat, chat.attempt.fragment)
-        chat.attempt = None
+        *turns, sent = chat.turns
+        self.store(chat, [*turns, sent._replace(answer=chat.attempt.fragment)])
 
-    def commit(self, chat, answer):
-        is_outdated = chat.record and chat.record.turns != chat.turns
-        chat.turns = [*chat.turns[: chat.attempt.index], (chat.attempt.question, answer)]
+    def store(self, chat, turns):
+        is_outdated = self._is_outdated(chat)
+        chat.turns = turns
         chat.attempt = None
         if chat.was_deleted:
             return
         if is_outdated or not chat.record:
-            chat.record = Record([])
+            chat.record = Record([], chat.record.copy_number + 1 if is_outdated else 0)
             self.records.append(chat.record)
-        chat.record.turns = chat.turns
+        chat.record.turns = turns
 
     def new_chat(self):
         new_chat(self.page)
@@ -134,14 +158,14 @@ class Tab:
 
     def open(self, record):
         self.page.click("#list")
-        leave_chat(self.page, f".resume:has(.title:text-is('{record.turns[0][0]}')):not(:has-text('Not saved'))")
+        leave_chat(self.page, f".resume:has(.title:text-is('{record.title}')):not(:has-text('Not saved'))")
         self.page.wait_for_selector("#library", state="hidden")
         self.shown = next((chat for chat in self.chats if chat.record is record), None) or Chat(record.turns, record)
         if self.shown not in self.chats:
             self.chats.append(self.shown)
 
     def delete(self, record):
-        delete(self.page, record.turns[0][0], nth=-1)
+        delete(self.page, record.title, nth=-1)
         self.records.remove(record)
         self.chats = [chat for chat in self.chats if chat.record is not record]
         if self.shown not in self.chats:
@@ -160,35 +184,35 @@ class Tab:
         """Return what the user can do now. An action comes several times to make it likelier."""
         shown = self.shown
         running = [chat for chat in self.chats if chat.attempt]
-        titles = [record.turns[0][0] for record in self.records]
-        unambiguous = [record for record in self.records if titles.count(record.turns[0][0]) == 1]
+        titles = [record.title for record in self.records]
+        unambiguous = [record for record in self.records if titles.count(record.title) == 1]
         actions = [(self.finish, chat) for chat in running] * 3
         actions += [(self.stop,)] * 2 if shown.attempt else [(self.send,)] * 4 + [(self.type,)]
         if shown.turns:
             actions += [(self.new_chat,)]
-        if shown.turns and not shown.attempt:
-            actions += [(self.regenerate,), (self.edit, draw.randrange(len(shown.turns)))] * 2
+        if self.answered_indices() and not shown.attempt:
+            actions += [(self.regenerate,), (self.edit, draw.choice(self.answered_indices()))] * 2
         if unambiguous:
             actions += [(self.open, draw.choice(unambiguous))] * 3 + [(self.delete, draw.choice(unambiguous))]
-        # A reload during an edit or a conflict moves the question to the message box, which other tests follow.
-        if not any(chat.attempt.is_edit or chat.was_deleted or self._is_outdated(chat) for chat in running):
+        # A reload during a conflict takes the other tab's turns, which `test_conversation_state.py` follows.
+        if not any(chat.was_deleted or self._is_outdated(chat) for chat in running):
             actions += [(self.reload,)]
         return actions
 
     def _is_outdated(self, chat):
-        return chat.record and chat.record.turns != chat.turns
+        return chat.record and chat.record.turns is not chat.turns
 
     def expected_screen(self):
         shown = self.shown
-        turns = shown.turns[: shown.attempt.index] if shown.attempt else shown.turns
-        return [[answer for _, answer in turns], self.draft_by_chat.get(shown, "")]
+        turns = shown.turns
+        if attempt := shown.attempt:
+            turns = turns[: attempt.index] + turns[attempt.end : -1]
+        return [[turn.answer for turn in turns], self.draft_by_chat.get(shown, "")]
 
 
 @pytest.mark.parametrize("seed", range(2))
 def test_what_is_stored_and_shown_follows_the_model(page, seed):
-    page.click("#list")
-    page.check("#save-all")
-    page.keyboard.press("Escape")
+    save_every_chat(page)
     draw = random.Random(seed)
     records = []
     words = (f"w{number}" for number in count())
@@ -204,7 +228,8 @@ def test_what_is_stored_and_shown_follows_the_model(page, seed):
         action(*arguments)
         for tab in tabs:
             tab.follow_other_tab()
-        expected = sorted(record.turns for record in records), [tab.expected_screen() for tab in tabs]
+        stored = sorted([turn[:2] for turn in record.turns] for record in records)
+        expected = stored, [tab.expected_screen() for tab in tabs]
         try:
             wait_until(lambda expected=expected: observe() == expected, TIMEOUT_MS / 1000)
         finally:

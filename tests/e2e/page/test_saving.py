@@ -21,6 +21,7 @@ from tests.e2e.page.browsing import (
     open_tab,
     reload,
     resume,
+    save_every_chat,
     save_first_turn,
     say,
     send,
@@ -80,9 +81,10 @@ def test_a_refused_question_can_be_removed_from_a_saved_chat(page):
     answer_with(page, "A", None)
     save_first_turn(page)
     say(page, "secret", 2)
-    page.click(".failed .dismiss")
-    assert (answers(page), page.input_value("#prompt")) == (["A"], "secret")
-    page.fill("#prompt", "")
+    page.once("dialog", lambda dialog: dialog.accept())
+    page.click(".delete-message")
+    page.wait_for_selector(SAVED)
+    assert stored_turns(page) == [[("first", "A")]]
     assert "secret" not in kept_in_tab(page)
 
 
@@ -116,8 +118,7 @@ def test_new_chat_leaves_a_chat_that_was_deleted_while_its_tab_was_away(page):
 
 
 def test_every_chat_is_saved_on_request_and_a_deleted_one_stays_deleted(page):
-    page.click("#list")
-    page.check("#save-all")
+    save_every_chat(page)
     reload(page)
     answer_with(page, "A", "B")
     for question in ("first", "second"):
@@ -139,12 +140,14 @@ def test_two_tabs_that_continue_one_chat_at_once_keep_both_versions(page):
     resume(other, "first")
     send(other, "more")
     slow = streams.next()
-    say(page, "more", 2)
+    page.click(".unanswered .retry")
+    page.wait_for_selector(".answered :text-is('B')")
     page.wait_for_selector(SAVED)
     slow.finish("C")
     other.wait_for_selector("#save-note:has-text('as a copy')")
     other.wait_for_selector(SAVED)
-    assert sorted(stored_turns(page)) == [[("first", "A"), ("more", answer)] for answer in "BC"]
+    assert stored_turns(page) == [[("first", "A"), ("more", answer)] for answer in "BC"]
+    assert listed_titles(page) == ["first (copy 1)", "first"]
 
 
 def test_a_full_storage_keeps_the_earlier_version_and_offers_a_download(page):
@@ -197,6 +200,39 @@ def test_a_tab_of_0_6_0_keeps_its_chat(page):
     asked = answer_with(page, "B")
     say(page, page.input_value("#prompt"), 2)
     assert [message["content"] for message in asked[0]["messages"]] == ["be brief", "first", "A", "unsent"]
+
+
+@pytest.mark.parametrize("is_sent", [False, True])
+def test_a_tab_of_0_10_0_keeps_its_draft_and_its_edit(page, is_sent):
+    def turn_of(question, answer, results):
+        return {
+            "question": question,
+            "images": [],
+            "files": [],
+            "answers": [[["text", answer, False]]],
+            "results": results,
+        }
+
+    result = {"usage": {"completion_tokens": 1}, "seconds": 1}
+    prompt = {"question": "rewritten", "images": [], "files": [{"name": "notes.txt", "id": "0"}]}
+    attempt = {"turn": turn_of("", "half", []) | prompt, "index": 1, "replacedCount": 1, "origin": "edit"}
+    entry = {
+        "turns": [turn_of("first", "A", [result]), turn_of("second", "B", [result])],
+        "draft": {"question": "unsent", "images": [], "files": []},
+        "edit": None if is_sent else {"index": 1, "prompt": prompt},
+        "attempt": attempt | {"isRunning": is_sent},
+        "contents": ["notes"],
+    }
+    stored = json.dumps(json.dumps(entry))
+    page.add_init_script(f"sessionStorage.clear(); sessionStorage.setItem('dspark chat 7 /', {stored})")
+    reload(page)
+    assert (answers(page), page.input_value("#prompt")) == (["A", "B", "half"], "unsent")
+    if is_sent:
+        page.click(".edit >> nth=1")
+    asked = answer_with(page, "C")
+    page.click("#send-edit")
+    page.wait_for_selector(".undo")
+    assert contents(asked[0]) == ["first", "A", "File: notes.txt\n```\nnotes\n```\n\nrewritten"]
 
 
 def test_an_attachment_is_stored_once_and_goes_with_its_last_chat(page):
