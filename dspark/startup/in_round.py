@@ -4,19 +4,24 @@ On the engine `cuda`, a *round* drafts, verifies and samples on the GPU without 
 it shares the target's process and its block table. Every other drafter runs in a worker, as beside any other engine.
 """
 
+import math
 from collections.abc import Callable
 from copy import replace
 
 from dspark.drafters.blocks.dspark_checkpoint import CheckpointSpec
 from dspark.drafters.draft_model import ModelSpec
-from dspark.models.config import ModelConfigError
+from dspark.drafters.mtp.kind import MtpSpec
+from dspark.models.config import DecoderConfig, ModelConfigError
 from dspark.models.engines.engine import CUDA, TORCH, ModelEngineOptions
 from dspark.models.engines.footprint import Footprint
+from dspark.models.engines.on_cuda.sizes import MTP_KEPT_TAPS
+from dspark.models.shapes import mtp_shapes
 from dspark.startup.pair import ModelPair
 from dspark.targets import token_table
 
 _BF16_BYTES = 2
 _KEY_AND_VALUE_BYTES = 2 * _BF16_BYTES
+_OTHER_HEADS = "its attention has other sizes than the target's"
 
 
 def place_drafter(
@@ -51,8 +56,8 @@ def _find_worker_only_field(pair: ModelPair) -> str | None:
     assert pair.drafter is not None
     if pair.speculative.draft_support is not None:
         return "draft_support"
-    if pair.speculative.draft_reach and isinstance(pair.drafter.config, ModelSpec):
-        return "a draft model's draft_reach"
+    if pair.speculative.draft_reach and not isinstance(pair.drafter.config, CheckpointSpec):
+        return "this drafter's draft_reach"
     return None
 
 
@@ -64,8 +69,10 @@ def _find_drafter_obstacle(pair: ModelPair, worker_options: ModelEngineOptions) 
     spec = pair.drafter.config
     if isinstance(spec, CheckpointSpec):
         return f"its heads have more than {MAX_HEAD_DIM} dimensions" if spec.network.head_dim > MAX_HEAD_DIM else None
+    if isinstance(spec, MtpSpec):
+        return None if _list_head_sizes(spec.sizes) == _list_head_sizes(pair.engine.source.config) else _OTHER_HEADS
     if not isinstance(spec, ModelSpec):
-        return "it is neither a DSpark or DFlash checkpoint nor a draft model"
+        return "it is no DSpark or DFlash checkpoint, MTP head or draft model"
     try:
         engine_name = spec.engine(worker_options).name
         has_same_tokens = spec.has_tokens_of(pair.outline, token_table.of_target(pair.outline).digest)
@@ -73,9 +80,15 @@ def _find_drafter_obstacle(pair: ModelPair, worker_options: ModelEngineOptions) 
         return str(error)
     if engine_name != TORCH:
         return f"it runs on the engine {engine_name}"
+    if spec.source.config.delta_net:
+        return "it has recurrent layers"
     if feature := find_unsupported_feature(spec.source.config):
         return f"it has {feature}"
     return None if has_same_tokens else "it has another tokenizer"
+
+
+def _list_head_sizes(config: DecoderConfig) -> tuple[object, ...]:
+    return config.heads, config.kv_heads, config.head_dim, config.window_heads
 
 
 def measure_drafter(pair: ModelPair, worker_options: ModelEngineOptions) -> Footprint:
@@ -83,12 +96,18 @@ def measure_drafter(pair: ModelPair, worker_options: ModelEngineOptions) -> Foot
     assert pair.drafter is not None
     spec = pair.drafter.config
     footprint = spec.footprint(worker_options)
+    weight_bytes = footprint.weight_bytes
     position_bytes = footprint.position_bytes
+    slot_bytes = 0
+    if isinstance(spec, MtpSpec):  # it shares the target's embedding and LM head
+        weight_bytes = _BF16_BYTES * sum(map(math.prod, mtp_shapes(spec.sizes).values()))
+        slot_bytes = _BF16_BYTES * MTP_KEPT_TAPS * spec.tap_width
     if isinstance(spec, CheckpointSpec):  # a worker would keep only a sliding window
         position_bytes = spec.network.layers * spec.network.kv_heads * spec.network.head_dim * _KEY_AND_VALUE_BYTES
     return Footprint(
         max_context=pair.engine.description.max_context,
-        weight_bytes=footprint.weight_bytes,
+        weight_bytes=weight_bytes,
+        slot_bytes=slot_bytes,
         position_bytes=position_bytes,
         activation_bytes=2 * _BF16_BYTES * spec.tap_width,  # the taps of each layer, and all of them joined
         has_kv_pool=True,

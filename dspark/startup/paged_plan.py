@@ -1,7 +1,7 @@
 """Plans the memory of the engine `cuda`, whose KV cache is one pool of pages that is allocated at the start.
 
 Like `plan`, this is pure arithmetic, and keeps the sizes that the user has given. A *slot* holds one running request.
-It takes pages only as that request grows, so the number of slots does not limit the context.
+It takes pages only as that request grows, so only a model with recurrent states pays much for a slot.
 
 1. Take the longest context that fits. Drop an optional drafter if the target needs its memory.
 2. Add as many slots as are useful.
@@ -79,10 +79,19 @@ class _PagedLayout(Struct, frozen=True):
         return [model for model in (self.base.target, self.server.in_round_drafter) if model]
 
     @property
+    def position_bytes(self) -> int:
+        return sum(model.position_bytes for model in self._paged_models)
+
+    @property
+    def slot_bytes(self) -> int:
+        """The VRAM that a slot takes at any length, which is mostly a recurrent state."""
+        return sum(model.slot_bytes for model in self._paged_models)
+
+    @property
     def pool_bytes(self) -> int:
         shape = self.base.shape
         tokens = shape.kv_cache_tokens + _SLACK_TOKENS + shape.slots * _SLACK_TOKENS_PER_SLOT
-        return tokens * sum(model.position_bytes for model in self._paged_models)
+        return tokens * self.position_bytes
 
     @property
     def gpu_bytes(self) -> float:
@@ -101,7 +110,8 @@ class _PagedLayout(Struct, frozen=True):
         )
         workers = self.base.drafter.workers
         worker_bytes = sum(gpu_usage(worker, shape).total_bytes + gpu_overhead_bytes(worker) for worker in workers)
-        return _DRIVER_BYTES + weight_bytes + buffer_bytes + self.pool_bytes + worker_bytes
+        state_bytes = shape.slots * self.slot_bytes
+        return _DRIVER_BYTES + weight_bytes + buffer_bytes + self.pool_bytes + state_bytes + worker_bytes
 
     @property
     def host_bytes(self) -> float:
@@ -249,7 +259,8 @@ def _add_slots(layout: _PagedLayout) -> _PagedLayout:
     slots, context_tokens, pool_tokens = layout.base.shape
     if layout.base.request.slots is not AUTO:
         return layout
-    slot_tokens = min(context_tokens, USEFUL_SLOT_TOKENS)
+    # Recurrent states may take as much memory as the pages, but no more.
+    slot_tokens = min(context_tokens, max(USEFUL_SLOT_TOKENS, layout.slot_bytes // layout.position_bytes))
     max_pool_tokens = layout.limit_pool_tokens(MAX_SLOTS)
     has_workers = bool(layout.base.drafter.workers)
     max_slots = max(VERIFIER_SLOTS, 0 if has_workers else min(max_pool_tokens // slot_tokens, MAX_SLOTS))

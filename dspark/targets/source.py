@@ -145,6 +145,9 @@ class DirectorySource:
     def stored(self, only: frozenset[str] | None = None) -> Iterator[tuple[str, StoredTensor]]:
         return checkpoint_tensors.converted(self._family, self.config, self._located_tensors(), only)
 
+    def stored_with_fp8(self) -> Iterator[tuple[str, StoredTensor]]:
+        return checkpoint_tensors.converted(self._family, self.config, self._located_tensors(), keeps_fp8=True)
+
     def ngram_table(self) -> NgramTable | None:
         ngrams = self.config.ngrams
         with add_path_to_errors(self.path):

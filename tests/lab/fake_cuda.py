@@ -129,6 +129,8 @@ class FakeCuda:
         self.memory = 0
         self.peak = 0
         self.hooks: list[Callable[[Call], None]] = []
+        self.early_hooks: list[Callable[[Callable[..., Any], tuple[Any, ...]], None]] = []
+        """Each is called with a function and its arguments before that runs."""
         self.waits = 0
         """The number of waits, which unlike `counts.blocking` is never reset. Work queued before the last is done."""
         self._lock = threading.RLock()
@@ -247,6 +249,8 @@ class FakeCuda:
             pinned.untyped_storage().fake_pinned = True
             self.counts.pinned_allocations += 1
             return pinned
+        for early_hook in self.early_hooks:
+            early_hook(function, args)
         call = Call(name, function, args, kwargs)
         if name in ("to", "cpu", "cuda"):
             touched = self._move(call)

@@ -12,6 +12,10 @@ from typing import Any
 
 import torch
 from torch import Tensor
+from torch.utils._pytree import tree_leaves
+
+_MAX_SAVED_BYTES = 16 << 20
+"""The size of a kernel's largest input that a capture puts back. A real model's weights would take too long."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -27,7 +31,10 @@ def _mapped(value: Any, change: Any) -> Any:
         return {name: _mapped(part, change) for name, part in value.items()}
     if isinstance(value, list):
         return [_mapped(part, change) for part in value]
-    return tuple(_mapped(part, change) for part in value) if isinstance(value, tuple) else change(value)
+    if isinstance(value, tuple):
+        parts = [_mapped(part, change) for part in value]
+        return type(value)(*parts) if hasattr(value, "_fields") else tuple(parts)
+    return change(value)
 
 
 def _results(result: object) -> list[Tensor]:
@@ -40,6 +47,7 @@ class FakeGraph:
         self._gpu = gpu
         self._made = 0
         self._thread = threading.get_ident()
+        self._saved: list[tuple[Tensor, Any, Tensor]] = []
         self._calls: list[tuple[Any, Any, Any]] = []
 
     def record(self, call: Any) -> None:
@@ -51,6 +59,29 @@ class FakeGraph:
         for tensor in _results(call.result):
             tensor.__dict__["fake_made"] = _Made(self, self._made)
             self._made += 1
+
+    def save_inputs(self, function: Any, args: tuple[Any, ...]) -> None:
+        """Copy what a call may change. A card runs nothing during a capture, but the mock must, to get the shapes."""
+        if threading.get_ident() != self._thread:
+            return
+        name = getattr(function, "__name__", "")
+        written: list[tuple[Tensor, Any]] = []
+        if name == "__setitem__":
+            written.append((args[0], args[1]))
+        elif name == "copy_":
+            written.append((args[0], ...))
+        elif str(getattr(function, "__module__", "")).startswith("dspark."):  # a kernel, which may write to any input
+            inputs = [each for each in tree_leaves(args) if isinstance(each, Tensor)]
+            written += [(tensor, ...) for tensor in inputs if tensor.nbytes <= _MAX_SAVED_BYTES]
+        with self._gpu.unseen():
+            self._saved += [(tensor, index, tensor[index].clone()) for tensor, index in written]
+
+    def restore_inputs(self) -> None:
+        with self._gpu.unseen(), torch.inference_mode():
+            while self._saved:
+                tensor, index, copy = self._saved.pop()
+                if not torch.equal(tensor[index], copy):
+                    tensor[index] = copy
 
     def _named(self, value: object) -> object:
         made = value.__dict__.get("fake_made") if isinstance(value, Tensor) else None
@@ -74,9 +105,12 @@ def graph_functions(gpu: Any) -> dict[str, Any]:
     @contextmanager
     def capture(graph: FakeGraph, **options: object) -> Iterator[None]:
         gpu.hooks.append(graph.record)
+        gpu.early_hooks.append(graph.save_inputs)
         try:
             yield
         finally:
             gpu.hooks.remove(graph.record)
+            gpu.early_hooks.remove(graph.save_inputs)
+            graph.restore_inputs()
 
     return {"CUDAGraph": lambda: FakeGraph(gpu), "graph": capture, "graph_pool_handle": lambda: (0, 1)}

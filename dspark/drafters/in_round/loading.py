@@ -15,7 +15,7 @@ from dspark.drafters.in_round.model_proposer import ModelProposer
 from dspark.drafters.in_round.mtp_proposer import MtpProposer
 from dspark.drafters.in_round.proposer import Proposer
 from dspark.drafters.kind import DrafterSpec
-from dspark.drafters.mtp.kind import MtpSpec, _find_head
+from dspark.drafters.mtp.kind import MtpSpec
 from dspark.drafters.mtp.on_torch import HeadLayers, place_weights
 from dspark.models.config import add_path_to_errors
 from dspark.models.engines.on_cuda.paged_decoder import PagedDecoder
@@ -54,7 +54,7 @@ def _load_mtp_head(spec: MtpSpec, target: PagedDecoder, max_positions: int) -> M
     """Load a head's layer. It shares the target's embedding and LM head, even if its file has copies of those."""
     network = target.network
     config = replace(spec.sizes, tied_embeddings=True)
-    stored = _find_head(spec.pinned_location.as_posix()).tensors()
+    stored = spec.find_head().tensors()
     tensors = ((name, as_tensor(tensor)) for name, tensor in stored.items() if name not in (EMBEDDING, HEAD))
     weights = place_weights(config, chain([(EMBEDDING, network.embed)], tensors), network.device, network.dtype)
     rope = RopeTable(

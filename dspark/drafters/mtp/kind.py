@@ -74,6 +74,9 @@ class MtpSpec(Struct, frozen=True):
         """The drafter's name, with any companion's exact path, since a later search might find another file."""
         return Path(f"{PREFIX}{self.companion_path}") if self.companion_path else self.location
 
+    def find_head(self) -> StoredHead:
+        return _find_head(self.pinned_location.as_posix())
+
     def footprint(self, options: ModelEngineOptions) -> Footprint:
         return limit_to_window(self, network.footprint(self.sizes, options, self.packed_weight_bytes))
 

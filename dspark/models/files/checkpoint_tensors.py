@@ -14,7 +14,12 @@ _ROUTER = "mlp.router.weight"
 
 
 def converted(
-    family: ModelFamily, config: DecoderConfig, raw: Located, only: frozenset[str] | None = None
+    family: ModelFamily,
+    config: DecoderConfig,
+    raw: Located,
+    only: frozenset[str] | None = None,
+    *,
+    keeps_fp8: bool = False,
 ) -> Iterator[tuple[str, StoredTensor]]:
     """Yield the tensors under dspark's names. Matrices stay mapped from their files.
 
@@ -23,7 +28,7 @@ def converted(
     if config.ngrams:
         table_prefix = ngram_table.checkpoint_prefix(config.ngrams)
         raw = {name: entry for name, entry in raw.items() if not name.startswith(table_prefix)}  # it stays on disk
-    for stored_name, whole in _read_and_stack_experts(family, raw).items():
+    for stored_name, whole in _read_and_stack_experts(family, raw, keeps_fp8).items():
         for name, extract in tensor_names.parts(stored_name, config, family.renamed).items():
             if only is None or name in only:
                 tensor = extract(whole)
@@ -34,7 +39,7 @@ def converted(
                 yield name, tensor
 
 
-def _read_and_stack_experts(family: ModelFamily, located: Located) -> dict[str, StoredTensor]:
+def _read_and_stack_experts(family: ModelFamily, located: Located, keeps_fp8: bool) -> dict[str, StoredTensor]:
     """Return the tensors under the family's names, with all experts of a layer stacked into one tensor."""
     raw = dict(located)
     tensors = {}
@@ -43,7 +48,7 @@ def _read_and_stack_experts(family: ModelFamily, located: Located) -> dict[str, 
         if f"{stem}_scales" in raw:
             (_, blocks), (_, scales) = raw.pop(f"{stem}_blocks"), raw.pop(f"{stem}_scales")
             tensors[stem] = expert_tensors.from_mxfp4(stem, [blocks, scales])
-    tensors |= quantized_tensors.read_all(raw)
+    tensors |= quantized_tensors.read_all(raw, keeps_fp8=keeps_fp8)
     if family.inputs_first:
         tensors = {name: expert_tensors.outputs_first(tensor) for name, tensor in tensors.items()}
     return expert_tensors.stacked(tensors)

@@ -45,9 +45,14 @@ class ScaleGrid(Struct, frozen=True):
         }
         return cls(scales, *fitting_sizes.pop()) if len(fitting_sizes) == 1 else None
 
+    def of_rows(self, rows: range) -> np.ndarray:
+        """Return the scales of some rows, as [rows, blocks along the columns]."""
+        scales: np.ndarray = self.scales[np.arange(rows.start, rows.stop) // self.block_rows]
+        return scales
+
     def expand(self, rows: range, columns: int) -> np.ndarray:
         """Return the scale of each weight in some rows, as an array that broadcasts to [rows, columns]."""
-        scales: np.ndarray = self.scales[np.arange(rows.start, rows.stop) // self.block_rows]
+        scales = self.of_rows(rows)
         if scales.shape[1] == 1:
             return scales
         return scales.repeat(self.block_columns, axis=1)[:, :columns]

@@ -78,6 +78,9 @@ class GgufSource:
         kept_files.check(self.path)
         return self.file.stored(only)
 
+    def stored_with_fp8(self) -> Iterator[tuple[str, StoredTensor]]:
+        return self.stored()
+
     def ngram_table(self) -> NgramTable | None:
         ngrams = self.config.ngrams
         with add_path_to_errors(self.path):

@@ -11,7 +11,7 @@ has only its header, with zeros for all data, still gives the formats and shapes
   A tensor-parallel rank whose share divides a block of 64 weights keeps its part of that matrix in fp32.
 - FP8 is widened to fp16 without loss, unless its scales must be multiplied in: per row, per block, or in an embedding.
   The products are rounded to fp16, or to bf16 if the scales allow weights above 65,504, or none above 2^-12.
-  A MoE router stays in fp32.
+  A MoE router stays in fp32. For the engine `cuda`, FP8 instead stays as it is (`Fp8Format`).
 - While a MoE model loads, its experts' scales take 4 bytes for each row, which is 126 MB for Qwen3.6-35B-A3B.
 
 A module's tensors may be in different shards. They have these names:
@@ -41,7 +41,7 @@ from dspark.models.files.fp8_scales import ScaleGrid
 from dspark.models.files.mapped_pages import read_once
 from dspark.models.files.safetensors_file import RawTensor, UnsupportedFormatError
 from dspark.models.files.small_floats import FP8_NAN, NVFP4_BLOCK_WEIGHTS, NVFP4_GROUP_WEIGHTS
-from dspark.models.files.stored_tensor import StackedTensors, StoredTensor, from_floats
+from dspark.models.files.stored_tensor import FP8_BLOCK_WEIGHTS, Fp8Format, StackedTensors, StoredTensor, from_floats
 
 Located = Mapping[str, tuple[Path, RawTensor]]
 """Each tensor with its file, by name."""
@@ -70,11 +70,12 @@ _DAMAGE_REMEDY = "download it again"
 _UNSUPPORTED_REMEDY = "name the model in bf16 that it was made from, or a GGUF of it, as in ORG/NAME-GGUF:Q4_K_M"
 
 
-def read_all(located: Located, *, with_factors: bool = True) -> dict[str, StoredTensor]:
+def read_all(located: Located, *, with_factors: bool = True, keeps_fp8: bool = False) -> dict[str, StoredTensor]:
     """Convert a checkpoint's tensors. Raises ModelConfigError.
 
     The codes and scales of a quantised module become a single tensor, `MODULE.weight`.
-    Without `with_factors`, an FP8 matrix always comes with its scale applied.
+    Without `with_factors`, an FP8 matrix always comes with its scale applied. With `keeps_fp8`, it is not widened,
+    unless its blocks have another width than those of `Fp8Format`.
     """
     quantized_modules = {
         name.rpartition(".")[0] for name, (_, tensor) in located.items() if _is_quantized(name, tensor)
@@ -91,7 +92,7 @@ def read_all(located: Located, *, with_factors: bool = True) -> dict[str, Stored
     for module, parts in parts_by_module.items():
         file, _ = next(iter(parts.values()))
         quantized = _QuantizedModule(module, parts, read_block_sizes(file))
-        tensors[f"{module}.weight"] = quantized.convert(with_factors=with_factors)
+        tensors[f"{module}.weight"] = quantized.convert(with_factors=with_factors, keeps_fp8=keeps_fp8)
     return tensors
 
 
@@ -131,7 +132,7 @@ class _QuantizedModule(Struct, frozen=True):
     block_sizes: set[BlockSize]
     """The sizes of FP8's blocks that the checkpoint states."""
 
-    def convert(self, *, with_factors: bool) -> StoredTensor:
+    def convert(self, *, with_factors: bool, keeps_fp8: bool) -> StoredTensor:
         for part, meaning in _REFUSED_PARTS.items():
             if part in self.parts:
                 raise self._unsupported(part, f"stands for {meaning}")
@@ -150,6 +151,8 @@ class _QuantizedModule(Struct, frozen=True):
             raise self._unsupported(codes_part, f"is quantised as one tensor {list(codes.shape)}")
         if codes.dtype == "U8":
             return self._convert_nvfp4(codes_part)
+        if keeps_fp8 and not is_convolution and (kept := self._keep_fp8(codes_part)):
+            return kept
         # The packed engine's lookup of an embedding applies no factors to floats.
         return self._convert_fp8(codes_part, with_factors=with_factors and "embed" not in self.name)
 
@@ -197,18 +200,13 @@ class _QuantizedModule(Struct, frozen=True):
         """
         codes = self._get(codes_part)
         rows, columns = codes.data.shape
-        scale_part = _INVERSE_SCALE if _INVERSE_SCALE in self.parts else _SCALE
-        self._refuse_other_parts(codes_part, scale_part)
-        grid = self._read_grid(scale_part, rows, columns)
+        grid = self._read_grid(codes_part)
         keeps_factors = with_factors and grid.scales.size == 1 and len(codes.shape) == 2
 
         def read_rows(row_slice: slice) -> np.ndarray:
             with read_once(row_codes := codes.data[row_slice]):
-                magnitudes = row_codes & FP8_NAN
-                if magnitudes.max() == FP8_NAN:
-                    raise self._damaged(codes_part, "has a weight that is NaN")
                 scales = grid.expand(range(rows)[row_slice], columns)
-                self._check_zero_scales(scale_part, scales, magnitudes)
+                self._check_fp8_codes(codes_part, row_codes, scales)
                 # Every byte is a valid index, and "wrap" halves the time by not checking that.
                 if keeps_factors:
                     halves: NDArray[np.float16] = small_floats.FP8_VALUES_IN_F16.take(row_codes, mode="wrap")
@@ -224,8 +222,43 @@ class _QuantizedModule(Struct, frozen=True):
             return StoredTensor(int(Kind.F16), storage, codes.shape, factors=np.broadcast_to(grid.scales[0], rows))
         return StoredTensor(int(Kind.F32), storage, codes.shape, packed_kind=int(grid.choose_16_bit_format()))
 
-    def _read_grid(self, part: str, rows: int, columns: int) -> ScaleGrid:
-        """Return the scales of an FP8 matrix of this size."""
+    def _keep_fp8(self, codes_part: str) -> StoredTensor | None:
+        """Return the matrix in an `Fp8Format`, or None if its blocks fit neither."""
+        codes = self._get(codes_part)
+        rows, columns = codes.shape
+        grid = self._read_grid(codes_part)
+        has_blocks = grid.scales.shape[1] > 1
+        if has_blocks and (grid.block_columns != FP8_BLOCK_WEIGHTS or columns % FP8_BLOCK_WEIGHTS):
+            return None
+
+        def read_rows(row_slice: slice) -> np.ndarray:
+            scales = grid.of_rows(range(rows)[row_slice])[..., None]
+            with read_once(row_codes := codes.data[row_slice]):
+                blocks = row_codes.reshape(*scales.shape[:2], -1)
+                self._check_fp8_codes(codes_part, blocks, scales)
+                parts = [scales.view(np.uint8), blocks] if has_blocks else [blocks]
+                return np.concatenate(parts, axis=2).reshape(len(blocks), -1)
+
+        storage = StackedTensors.of_rows(rows, read_rows)
+        if has_blocks:
+            return StoredTensor(Fp8Format.BLOCKS, storage, codes.shape)
+        return StoredTensor(Fp8Format.ROWS, storage, codes.shape, factors=grid.of_rows(range(rows))[:, 0])
+
+    @property
+    def _fp8_scale_part(self) -> str:
+        return _INVERSE_SCALE if _INVERSE_SCALE in self.parts else _SCALE
+
+    def _check_fp8_codes(self, codes_part: str, codes: np.ndarray, scales: np.ndarray) -> None:
+        magnitudes = codes & FP8_NAN
+        if magnitudes.max() == FP8_NAN:
+            raise self._damaged(codes_part, "has a weight that is NaN")
+        self._check_zero_scales(self._fp8_scale_part, scales, magnitudes)
+
+    def _read_grid(self, codes_part: str) -> ScaleGrid:
+        """Return the scales of the FP8 matrix."""
+        part = self._fp8_scale_part
+        self._refuse_other_parts(codes_part, part)
+        rows, columns = self._get(codes_part).data.shape
         shape = self._get(part).shape
         grid = ScaleGrid.fit(self._read_scales(part).reshape(shape), rows, columns, self.block_sizes)
         if grid is None:

@@ -17,6 +17,7 @@ from msgspec import Struct
 from dspark.models.config import ModelConfigError
 from dspark.models.files.hadamard_rotation import HadamardRotation
 from dspark.models.files.mapped_pages import read_once
+from dspark.models.files.small_floats import FP8_VALUES
 from dspark.models.files.ternary_blocks import dequantize_base_3, dequantize_two_bits
 
 
@@ -29,6 +30,16 @@ class NewerFormat(IntEnum):
     PTQ1_0 = 143
 
 
+class Fp8Format(IntEnum):
+    """The FP8 (E4M3) matrices of a checkpoint, for an engine that keeps them. No GGUF can have these numbers."""
+
+    ROWS = -1
+    """One byte for each weight. The scale of the tensor or of each row is in `StoredTensor.factors`."""
+    BLOCKS = -2
+    """Blocks of a scale in fp32, and then `FP8_BLOCK_WEIGHTS` weights of one row."""
+
+
+FP8_BLOCK_WEIGHTS = 128
 _TERNARY_READERS: dict[int, Callable[[np.ndarray], np.ndarray]] = {
     NewerFormat.Q2_0: dequantize_two_bits,
     NewerFormat.PQ2_0: dequantize_two_bits,
@@ -40,6 +51,8 @@ _BLOCKS: dict[int, tuple[int, int]] = {
     NewerFormat.F8_E4M3: (1, 1),
     NewerFormat.PQ2_0: (128, 34),
     NewerFormat.PTQ1_0: (128, 28),
+    Fp8Format.ROWS: (1, 1),
+    Fp8Format.BLOCKS: (FP8_BLOCK_WEIGHTS, 4 + FP8_BLOCK_WEIGHTS),
 }
 _BLOCKS |= {int(kind): sizes for kind, sizes in gguf.GGML_QUANT_SIZES.items()}
 """The number of weights and of bytes in a quantisation block, by format."""
@@ -184,6 +197,12 @@ def _dequantize(data: np.ndarray, kind: int) -> np.ndarray:
     if kind in _TERNARY_READERS:
         _, block_bytes = block_sizes(kind)
         return _TERNARY_READERS[kind](data.reshape(-1, block_bytes))
+    if kind == Fp8Format.ROWS:
+        return FP8_VALUES.take(data)
+    if kind == Fp8Format.BLOCKS:
+        blocks = data.reshape(-1, block_sizes(kind)[1])
+        weights: np.ndarray = FP8_VALUES.take(blocks[:, 4:]) * blocks[:, :4].view(np.float32)
+        return weights
     return gguf.dequantize(data, gguf.GGMLQuantizationType(kind))
 
 

@@ -28,6 +28,9 @@ class TargetSource(Protocol):
     def stored(self, only: frozenset[str] | None = None) -> Iterator[tuple[str, StoredTensor]]:
         """Yield the weights, or those named in `only`, by name. They are memory-mapped, in their file's format."""
 
+    def stored_with_fp8(self) -> Iterator[tuple[str, StoredTensor]]:
+        """Yield all weights as `stored` does, but a checkpoint's FP8 matrices in an `Fp8Format` instead of floats."""
+
     def ngram_table(self) -> NgramTable | None:
         """Open the table of `config.ngrams`, which is not among the `stored` weights. Raises ModelConfigError."""
 

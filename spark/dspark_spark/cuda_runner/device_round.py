@@ -100,10 +100,10 @@ class DeviceRound:
     def graph_count(self) -> int:
         return len(self._graphs)
 
-    def stage_pass(self, segments: SegmentArrays, token_count: int) -> None:
+    def stage_pass(self, segments: SegmentArrays, token_count: int, padding_ids: Sequence[int] = ()) -> None:
         """Upload a pass of at least `token_count` tokens, with placeholders for the drafts that `draft` will draw."""
         self._padded_tokens = pad_count(token_count)
-        self._batch.stage(self._cache, segments, self._padded_tokens)
+        self._batch.stage(self._cache, segments, self._padded_tokens, padding_ids=padding_ids)
 
     def draft(self, texts: Sequence[Text], records: Int64s, anchor_indices: Int64s, depths: Int64s) -> None:
         """Draw `depths` drafts for the texts, and put them after the tokens of the pass at `anchor_indices`."""

@@ -33,7 +33,7 @@ def load_runner(
     if drafter is None:
         return CudaRunner(max_prefill_tokens, has_sampler_kernels)
     proposer = load_proposer(drafter.config, outline, target.decoder, favours_repetition=favours_repetition)
-    target.drafter_shapes.append(proposer.kv_shape)
+    target.drafter_shapes += proposer.kv_shapes
     if layout := model.description.layout:  # a stored prefix has this drafter's entries too
         identity = drafter.config.compatibility(outline, tokenizer_hash(outline.tokenizer())).draft_identity
         model.description = replace(model.description, layout=f"{layout}; drafter {identity!r}")

@@ -13,6 +13,7 @@ Invariant: the number of each request's drafts is fixed before any is drawn, and
 import time
 from collections import abc
 from contextlib import suppress
+from functools import partial
 from typing import Any, cast
 
 import numpy as np
@@ -106,24 +107,24 @@ class CudaRunner:
         del self._cache, self._running, self._sampler, self._requests, self._round
 
     def make_pass_timer(self, text: abc.Sequence[int]) -> abc.Callable[[int], float]:
-        return self._time_pass
+        return partial(self._time_pass, text)
 
     @torch.inference_mode()
-    def _time_pass(self, token_count: int) -> float:
-        """Time the graphs of a pass and its sampling on padding, since their time does not depend on the tokens."""
+    def _time_pass(self, text: abc.Sequence[int], token_count: int) -> float:
+        """Time the graphs of a pass and its sampling on padding, whose ids from `text` spread over the experts."""
         round_ = self._round
         row_count = min(token_count, len(round_.logits))
         records = np.zeros((round_.count_records(row_count), RECORD_WORDS), np.int64)
         graph_count = round_.graph_count
         started_s = time.perf_counter()
         with torch.cuda.device(self._cache.device):
-            round_.stage_pass(SegmentArrays.of([]), token_count)
+            round_.stage_pass(SegmentArrays.of([]), token_count, text[:token_count])
             round_.forward()
             round_.sample(records, range(row_count), np.full(row_count, -1))
             round_.begin_download(0, 0)
             round_.end_download(0, 0)
         has_captured = round_.graph_count > graph_count
-        return self._time_pass(token_count) if has_captured else time.perf_counter() - started_s
+        return self._time_pass(text, token_count) if has_captured else time.perf_counter() - started_s
 
     @torch.inference_mode()
     def add_request(self, sequence: Sequence) -> None:

@@ -10,7 +10,7 @@ import pytest
 import torch
 from gguf import GGMLQuantizationType as Kind
 
-from dspark.models.engines.on_torch.loading import read_weights
+from dspark.models.engines.on_torch.loading import read_target_weights
 from dspark.models.engines.on_torch.target import TorchTarget
 from dspark.models.engines.packed.target import PackedTarget
 from dspark.models.engines.shares import RankShare
@@ -120,8 +120,8 @@ def test_torch_ranks_keep_experts_in_fp4(group_of):
     for name in experts:
         stored[name] = StoredTensor(Kind.MXFP4, gguf.quantize(as_floats(stored[name]), Kind.MXFP4), stored[name].shape)
     share = RankShare.of(config, SimpleNamespace(rank=1, size=2))
-    local = dict(read_weights(source_of(config, stored), keep_codes=True, share=share))
-    assert {local[name].dtype for name in experts} == {torch.uint8}
+    local = dict(read_target_weights(source_of(config, stored), share))
+    assert {local[name].codes.dtype for name in experts} == {torch.uint8}
     with group_of(config, compact=False, stored=[stored] * 2) as model:
         assert relative_error(outputs_of(model)[0], outputs_of(on_torch(config, stored))[0]) < 1e-4
 

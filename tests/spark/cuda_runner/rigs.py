@@ -1,5 +1,6 @@
 """Builds an engine on the CUDA runner, on whatever "cuda" is: the mock, interpreted kernels or a GPU."""
 
+import sys
 from unittest.mock import patch
 
 import torch
@@ -52,3 +53,44 @@ def ask_all(rig, requests, max_tokens=12, **shared):
 
 def logprobs_of(reader):
     return [score for delta in reader.deltas for score in (*delta.prompt_logprobs, *delta.logprobs)]
+
+
+def count_python_calls(function):
+    """Count the calls of dspark's Python functions, apart from those that compute on the device or stand in for it."""
+    calls = 0
+    depth_on_device = 0
+
+    def count(frame, event, argument):
+        nonlocal calls, depth_on_device
+        is_mock = "/tests/lab/fake_" in frame.f_code.co_filename
+        if event == "call" and (depth_on_device or is_mock):
+            depth_on_device += 1
+        elif event == "return" and depth_on_device:
+            depth_on_device -= 1
+        elif event in ("call", "c_call") and not depth_on_device:
+            calls += 1
+
+    sys.setprofile(count)
+    try:
+        function()
+    finally:
+        sys.setprofile(None)
+    return calls
+
+
+def check_round_costs(gpu, rig, requests, temperature):
+    """Assert that decoding rounds of this many requests keep off the host, and print what they cost."""
+    for first in range(requests):
+        rig.ask([first, 1, 2], temperature=temperature, seed=first, max_tokens=200)
+    rounds = []
+    while len(rounds) < 3:
+        gpu.reset()
+        calls = count_python_calls(lambda: rig.turns(1))
+        if rig.engine.core.current_step.is_timed and not rig.engine.core.current_step.batch.prefilling:
+            rounds.append((gpu.counts, calls))
+    for counts, calls in rounds:
+        print(f"\n{requests} requests at temperature {temperature}: {counts}, {calls} calls")
+        assert counts.launches <= 10
+        assert (counts.blocking, counts.pinned_allocations) == (1, 0)
+        assert counts.bytes_down <= 256 * requests
+        assert calls <= 3000

@@ -1,6 +1,5 @@
 """The CUDA runner on the mock, with the reference operators: it says what the CPU says, and keeps off the host."""
 
-import sys
 from collections import Counter
 from functools import partial
 
@@ -12,7 +11,7 @@ from dspark.sampling.on_device.sampler import DeviceSampler
 from dspark.startup.speculative import PromptLookupSettings
 from tests.dspark.parallel.hard_requests import DRY, ODD_THEN_EVEN, PENALTIES, XTC
 from tests.lab.fake_cuda import FakeCuda
-from tests.spark.cuda_runner.rigs import ask_all, cuda_rig, logprobs_of
+from tests.spark.cuda_runner.rigs import ask_all, check_round_costs, count_python_calls, cuda_rig, logprobs_of
 from tests.support.rig import build_rig, load_parts
 
 pytestmark = pytest.mark.system
@@ -194,47 +193,10 @@ def test_lack_of_vram_in_the_sampler_changes_no_other_text(packed_pair, monkeypa
     assert "--gpu-memory-utilization" in large.last.error
 
 
-def count_python_calls(function):
-    """Count the calls of dspark's Python functions, apart from those that compute on the device or stand in for it."""
-    calls = 0
-    depth_on_device = 0
-
-    def count(frame, event, argument):
-        nonlocal calls, depth_on_device
-        is_mock = "/tests/lab/fake_" in frame.f_code.co_filename
-        if event == "call" and (depth_on_device or is_mock):
-            depth_on_device += 1
-        elif event == "return" and depth_on_device:
-            depth_on_device -= 1
-        elif event in ("call", "c_call") and not depth_on_device:
-            calls += 1
-
-    sys.setprofile(count)
-    try:
-        function()
-    finally:
-        sys.setprofile(None)
-    return calls
-
-
 @pytest.mark.parametrize("temperature", [0.0, 1.0])
 @pytest.mark.parametrize("requests", [1, 16])
 def test_a_round_stays_on_the_device(gpu, drafting, requests, temperature):
-    rig = cuda_rig(**drafting, depth=4, slots=16)
-    for first in range(requests):
-        rig.ask([first, 1, 2], temperature=temperature, seed=first, max_tokens=200)
-    rounds = []
-    while len(rounds) < 3:
-        gpu.reset()
-        calls = count_python_calls(lambda: rig.turns(1))
-        if rig.engine.core.current_step.is_timed and not rig.engine.core.current_step.batch.prefilling:
-            rounds.append((gpu.counts, calls))
-    for counts, calls in rounds:
-        print(f"\n{requests} requests at temperature {temperature}: {counts}, {calls} calls")
-        assert counts.launches <= 10
-        assert (counts.blocking, counts.pinned_allocations) == (1, 0)
-        assert counts.bytes_down <= 256 * requests
-        assert calls <= 3000
+    check_round_costs(gpu, cuda_rig(**drafting, depth=4, slots=16), requests, temperature)
 
 
 def test_requests_with_one_system_prompt_start_together_and_each_costs_a_step_little(packed_pair):

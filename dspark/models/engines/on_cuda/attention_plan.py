@@ -45,7 +45,9 @@ class AttentionPlan(NamedTuple):
 
 def count_tile_rows(head_dim: int) -> int:
     """Return the queries of a tile, which is also the number of keys that it reads at a time."""
-    return 64 if head_dim <= 128 else 32  # larger heads would not fit registers and shared memory
+    if head_dim <= 128:
+        return 64
+    return 32 if head_dim <= 256 else 16  # more would not fit registers and shared memory
 
 
 def count_within_groups(sizes: Int64s) -> Int64s:

@@ -1,4 +1,4 @@
-"""The engine `cuda`, which computes a dense model on one NVIDIA GPU, with Triton kernels and a paged KV cache.
+"""The engine `cuda`, which computes a model on one NVIDIA GPU, with Triton kernels and a paged KV cache.
 
 It leaves every other model and GPU to the engine `torch`. Importing this module does not import torch, so a process can
 plan memory without it.
@@ -9,21 +9,23 @@ from copy import replace
 from dspark.models.config import DecoderConfig, ModelConfigError
 from dspark.models.engines.engine import CUDA, TORCH, ModelEngineOptions
 from dspark.models.engines.footprint import Footprint
+from dspark.models.engines.on_cuda.attention_plan import count_tile_rows
 from dspark.models.engines.on_cuda.sizes import count_activation_bytes, describe_paged_decoder
 from dspark.models.engines.on_torch.engine import TorchEngine
+from dspark.models.engines.on_torch.kept_formats import count_weight_bytes
 from dspark.models.engines.shares import RankShare
 from dspark.models.files.target_source import TargetSource
 from dspark.models.segments import Target
 from dspark.process.installation import packages
 
-MAX_HEAD_DIM = 256
+MAX_HEAD_DIM = 512
 MIN_COMPUTE_CAPABILITY = (8, 0)
 """Ampere's, which is the first with bf16."""
 _LARGE_GPU_BYTES = 70 << 30
 
 
 class CudaEngine(TorchEngine):
-    """The engine `cuda`. It reads the same files as the engine `torch`, and its weights take as much memory."""
+    """The engine `cuda`. It reads the same files as the engine `torch`, but keeps FP8 and FP4 weights quantised."""
 
     supports_tensor_parallel = False
 
@@ -49,6 +51,10 @@ class CudaEngine(TorchEngine):
         TorchEngine.check_options(options)
         if options.dtype != "bf16":
             raise ModelConfigError(f"it computes in bf16 only: leave it out, or leave out --dtype {options.dtype}")
+
+    def weight_bytes(self) -> float:
+        stored = dict(self.source.stored_with_fp8())
+        return count_weight_bytes(self.source.config, stored, self._element_bytes, keeps_all=True)
 
     def footprint(self) -> Footprint:
         return replace(super().footprint(), activation_bytes=count_activation_bytes(self.source.config))
@@ -78,19 +84,16 @@ def _count_vram_bytes(options: ModelEngineOptions) -> int:
 
 def find_unsupported_feature(config: DecoderConfig) -> str | None:
     """Return a part of the architecture that the engine lacks, or None if it computes the model."""
+    attention_layers = [layer for layer in map(config.layer, range(config.layers)) if layer.kv_heads]
     is_used_by_feature = {
-        "MoE experts": config.experts,
-        "recurrent layers": config.delta_net,
         "hyper-connections": config.hyper_connections,
         "n-gram embeddings": config.ngrams,
         "sparse attention": config.indexer,
-        "attention sinks": config.sinks,
-        "layers that share a KV cache": config.reusing_layers,
-        "layers whose keys are their values": config.values_from_keys,
-        "layers with different heads": config.window_heads,
-        "normed values": config.value_norm,
-        "per-layer embeddings": config.layer_input_size,
-        f"heads of more than {MAX_HEAD_DIM} dimensions": config.head_dim > MAX_HEAD_DIM,
+        "normed values without normed queries": config.value_norm and not config.qk_norm,
+        f"heads of more than {MAX_HEAD_DIM} dimensions": any(each.head_dim > MAX_HEAD_DIM for each in attention_layers),
+        "so many query heads for each KV head": any(
+            config.heads // each.kv_heads > count_tile_rows(each.head_dim) for each in attention_layers
+        ),
     }
     return next((feature for feature, is_used in is_used_by_feature.items() if is_used), None)
 

@@ -1,11 +1,13 @@
-"""Attention over the paged KV cache, and its reference in plain torch.
+"""Attention over the paged KV cache, and the reference of the engine's operators in plain torch.
 
 A *slot* is one request's part of the KV cache, and its *block table* lists its pages.
 """
 
+import math
 from collections.abc import Callable
-from functools import cached_property
+from functools import cached_property, partial
 from itertools import groupby
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
@@ -14,34 +16,69 @@ from torch.nn import functional as F
 from dspark.models.engines.on_cuda.paged_batch import PagedTokens
 from dspark.models.engines.on_cuda.paged_cache import PagedKVCache
 from dspark.models.engines.on_cuda.sizes import PAGE_TOKENS
+from dspark.models.engines.on_torch.coded.experts_on_torch import OneByOne
 from dspark.models.engines.on_torch.operators import Operators
+from dspark.models.engines.on_torch.routed_experts import ExpertWeights, RoutedExperts
+from dspark.models.engines.shares import NetworkRanks
 
 type KeyRange = tuple[Tensor, Tensor]
 """The first and the last position that each token of a pass attends to."""
+
+
+class LayerPages(NamedTuple):
+    """The pages that a layer attends to, and the index of its kind of heads in `PagedTokens.plans`."""
+
+    pages: Tensor
+    head_kind: int = 0
 
 
 class PagedOperators(Operators):
     """The operators of a network with a paged KV cache, in plain torch. Their bits depend on the batch."""
 
     name = "torch"
+    takes_all_formats = True
     can_capture = False
-    """Whether a CUDA graph can capture them. This attention reads the tokens' positions on the host."""
+    """Whether a CUDA graph can capture them. These read the tokens' positions and experts on the host."""
     uses_kernels = False
 
-    def attend_to_pages(
-        self, queries: Tensor, pages: Tensor, cache: PagedKVCache, tokens: PagedTokens, keys: KeyRange, scale: float
-    ) -> Tensor:
-        """Map `queries` [tokens, heads, head_dim] to [tokens, heads * head_dim], from one layer's `pages`.
+    def routed_experts(
+        self, weights: ExpertWeights, dtype: torch.dtype, ranks: NetworkRanks | None
+    ) -> Callable[[Tensor, Tensor], Tensor]:
+        return RoutedExperts(weights, partial(_sum_experts, weights))
 
-        The result of a token that only pads the batch is undefined.
-        """
-        attended: Tensor = _attend_by_request(queries, pages, cache.block_tables, tokens.slots, keys, scale)
+    def attend_to_pages(self, queries: Tensor, attention: PagedAttention, layer: int, sinks: Tensor | None) -> Tensor:
+        """Map `queries` [tokens, heads, head_dim] to [tokens, heads * head_dim], which is zero for any padding."""
+        attended: Tensor = _attend_by_request(
+            queries,
+            attention.find_pages(layer).pages,
+            attention.cache.block_tables,
+            attention.tokens.slots,
+            attention.find_keys(layer),
+            attention.scale_for(queries),
+            sinks,
+        )
         return attended
+
+
+@torch.overrides.wrap_torch_function(lambda weights, x, *others: (x,))
+def _sum_experts(weights: ExpertWeights, x: Tensor, chosen: Tensor, routing_weights: Tensor) -> Tensor:
+    count = weights.config.count
+
+    def multiply(matrix: int, expert: int, inputs: Tensor) -> Tensor:
+        return weights.projections[matrix].of_expert(expert, count)(inputs)
+
+    return OneByOne(multiply, range(count), weights.gating)(x, chosen, routing_weights)
 
 
 @torch.overrides.wrap_torch_function(lambda queries, *others: (queries,))
 def _attend_by_request(
-    queries: Tensor, pages: Tensor, block_tables: Tensor, slots: Tensor, keys: KeyRange, scale: float
+    queries: Tensor,
+    pages: Tensor,
+    block_tables: Tensor,
+    slots: Tensor,
+    keys: KeyRange,
+    scale: float,
+    sinks: Tensor | None,
 ) -> Tensor:
     first_keys, last_keys = keys
     host_first_keys = first_keys.tolist()
@@ -54,52 +91,53 @@ def _attend_by_request(
             continue
         positions = torch.arange(min(host_first_keys[rows]), max(host_last_keys[rows]) + 1, device=queries.device)
         entries = pages[block_tables[slot, positions // PAGE_TOKENS], :, :, positions % PAGE_TOKENS]
-        request_keys, request_values = entries.permute(1, 2, 0, 3)[:, None]
-        is_visible = (positions >= first_keys[rows, None]) & (positions <= last_keys[rows, None])
+        entries = entries.permute(1, 2, 0, 3)[:, None]
+        mask = (positions >= first_keys[rows, None]) & (positions <= last_keys[rows, None])
+        if sinks is not None:  # one more key and value of zeros, whose score comes from the mask
+            entries = F.pad(entries, (0, 0, 0, 1))
+            scores = torch.where(mask, 0.0, -torch.inf).expand(len(sinks), -1, -1)
+            mask = torch.cat([scores, sinks[:, None, None].expand(-1, len(mask), 1)], dim=2).to(queries.dtype)
         attended[rows] = F.scaled_dot_product_attention(
-            queries[rows].transpose(0, 1)[None], request_keys, request_values, is_visible, scale=scale, enable_gqa=True
+            queries[rows].transpose(0, 1)[None], entries[0], entries[1], mask, scale=scale, enable_gqa=True
         )[0].transpose(0, 1)
     return attended.flatten(1)
 
 
 class PagedAttention:
-    """The `Attention` of one pass of one network. `layers` is that network's tensor in `cache.networks`.
+    """The `Attention` of one pass of one network.
 
-    `find_keys` returns what the tokens attend to in a layer. `scale` multiplies the scores, and defaults to the usual
-    head_dim ** -0.5.
+    `find_pages` returns a layer's pages, and `find_keys` what the tokens attend to there. `scale` multiplies the
+    scores, and defaults to the usual head_dim ** -0.5.
     """
 
     def __init__(
         self,
         operators: PagedOperators,
         cache: PagedKVCache,
-        layers: Tensor,
         tokens: PagedTokens,
+        find_pages: Callable[[int], LayerPages],
         find_keys: Callable[[int], KeyRange],
         scale: float | None = None,
     ) -> None:
         self.cache = cache
-        self.layers = layers
         self.tokens = tokens
+        self.find_pages = find_pages
+        self.find_keys = find_keys
         self._operators = operators
-        self._find_keys = find_keys
-        self._scale = scale or layers.shape[-1] ** -0.5
+        self._scale = scale
 
     def __call__(self, layer: int, q: Tensor, new: tuple[Tensor, Tensor] | None, sinks: Tensor | None) -> Tensor:
-        assert new is not None, "a paged layer has its own keys and values"
-        assert sinks is None, "paged attention has no sinks"
-        self.store(layer, *new)
-        return self.attend(layer, q)
+        if new is not None:
+            self.store(layer, *new)
+        return self._operators.attend_to_pages(q, self, layer, sinks)
 
     def store(self, layer: int, keys: Tensor, values: Tensor) -> None:
         """Write the tokens' keys and values [tokens, kv_heads, head_dim] to their pages."""
         pages, offsets = self._entries
-        self.layers[layer][pages, :, :, offsets] = torch.stack([keys, values], dim=1)
+        self.find_pages(layer).pages[pages, :, :, offsets] = torch.stack([keys, values], dim=1)
 
-    def attend(self, layer: int, queries: Tensor) -> Tensor:
-        """Attend to a layer's entries, which include the tokens' own."""
-        keys = self._find_keys(layer)
-        return self._operators.attend_to_pages(queries, self.layers[layer], self.cache, self.tokens, keys, self._scale)
+    def scale_for(self, queries: Tensor) -> float:
+        return self._scale or 1 / math.sqrt(queries.shape[-1])
 
     @cached_property
     def _entries(self) -> tuple[Tensor, Tensor]:

@@ -15,10 +15,13 @@ from dspark.models.engines.on_cuda import attention_plan
 from dspark.models.engines.on_cuda.attention_plan import SPAN_TOKENS, HeadSizes, Int64s, count_within_groups
 from dspark.models.engines.on_cuda.mirror import MirroredTable
 from dspark.models.engines.on_cuda.paged_cache import PagedKVCache
+from dspark.models.engines.on_cuda.paged_recurrence import STRETCH_WORDS, upload_stretches
+from dspark.models.engines.on_torch.recurrent_cache import RecurrentSegmentWork
 from dspark.models.segments import Segment
 
-_ID, _POSITION, _SLOT, _FIRST_PART, _PART_COUNT, _TOKEN_WORDS = range(6)
-"""The columns of a token, and then their number. `attention_plan` explains parts."""
+_ID, _POSITION, _SLOT, _FIRST_PLAN_COLUMN = range(4)
+"""The columns of a token. For each kind of heads, its first part and its number of parts follow (`attention_plan`)."""
+_PADDING_PARTS = (0, -1)
 
 
 class SegmentArrays(NamedTuple):
@@ -28,6 +31,8 @@ class SegmentArrays(NamedTuple):
     starts: Int64s
     token_counts: Int64s
     ids: Int64s | Sequence[int]
+    stretches: Sequence[RecurrentSegmentWork] = ()
+    """The work of each segment in recurrent layers, if there are any."""
 
     @classmethod
     def of(cls, segments: Sequence[Segment]) -> SegmentArrays:
@@ -40,32 +45,52 @@ class SegmentArrays(NamedTuple):
 
     @classmethod
     def reserving(cls, cache: PagedKVCache, segments: Sequence[Segment]) -> SegmentArrays:
-        """Convert the segments, and reserve the pages that they write. Raises MemoryError."""
+        """Convert the segments, reserve the pages that they write, and plan their recurrent states.
+
+        The states count as advanced from here on, so a pass that fails loses them. Raises MemoryError.
+        """
         for segment in segments:
             cache.reserve(segment.slot, segment.start, segment.start + len(segment.tokens))
-        return cls.of(segments)
+        arrays = cls.of(segments)
+        if cache.recurrent is None:
+            return arrays
+        stretches = cache.recurrent.begin(segments)
+        cache.recurrent.finish(segments, stretches)
+        return arrays._replace(stretches=stretches)
+
+
+class DevicePlan(NamedTuple):
+    """An `AttentionPlan` on the device. The first row of `items` holds their number."""
+
+    items: Tensor
+    first_parts: Tensor
+    part_counts: Tensor
 
 
 class PagedTokens(NamedTuple):
-    """The tokens of a pass on the device. Each tensor but `items` is a contiguous int64 [tokens]."""
+    """The tokens of a pass on the device. `ids`, `positions` and `slots` are each a contiguous int64 [tokens]."""
 
     ids: Tensor
     positions: Tensor
     slots: Tensor
-    first_parts: Tensor
-    part_counts: Tensor
-    items: Tensor
+    plans: Sequence[DevicePlan]
+    """The attention's plan for each kind of heads."""
+    stretches: Tensor | None
+    """The table of `paged_recurrence`."""
 
 
 class PagedBatch:
-    """The buffers for passes of up to `max_tokens` tokens through a network with these head `sizes`."""
+    """The buffers for passes of up to `max_tokens` tokens through a network whose layers have these `head_kinds`."""
 
-    def __init__(self, sizes: HeadSizes, max_tokens: int, device: torch.device) -> None:
+    def __init__(
+        self, head_kinds: Sequence[HeadSizes], max_tokens: int, device: torch.device, *, is_recurrent: bool = False
+    ) -> None:
         self.max_tokens = max_tokens
-        self._sizes = sizes
-        self._tokens = MirroredTable(max_tokens, _TOKEN_WORDS, device)
+        self._head_kinds = head_kinds
+        self._tokens = MirroredTable(max_tokens, _FIRST_PLAN_COLUMN + 2 * len(head_kinds), device)
         max_items = max_tokens + attention_plan.MAX_SPLIT_ITEMS
-        self._items = MirroredTable(1 + max_items, attention_plan.ITEM_WORDS, device, torch.int32)
+        self._items = [MirroredTable(1 + max_items, attention_plan.ITEM_WORDS, device, torch.int32) for _ in head_kinds]
+        self._stretches = MirroredTable(1 + max_tokens, STRETCH_WORDS, device, torch.int32) if is_recurrent else None
         self.ids = self._tokens.on_device[:, _ID]
         """The staged token ids. A drafter on the device writes its drafts here."""
         self._planned_shape: tuple[bytes, ...] = ()
@@ -78,13 +103,14 @@ class PagedBatch:
         *,
         lookahead_tokens: int = 0,
         window: int = 0,
+        padding_ids: Sequence[int] = (),
     ) -> None:
         """Upload the segments, padded to `padded_count` tokens. Their pages must have been reserved.
 
         The pass may advance the positions by up to `lookahead_tokens`. A `window` promises that no token sees a key
-        which is more than that before its segment.
+        which is more than that before its segment. The padding begins with `padding_ids`, and goes on with zeros.
         """
-        slots, starts, token_counts, ids = segments
+        slots, starts, token_counts, ids, stretches = segments
         first_spans = np.maximum(starts - window, 0) // SPAN_TOKENS if window else np.zeros_like(starts)
         end_spans = (starts + token_counts + (lookahead_tokens + SPAN_TOKENS - 1)) // SPAN_TOKENS
         token_count = len(ids)
@@ -92,25 +118,30 @@ class PagedBatch:
         tokens[:token_count, _ID] = ids
         tokens[:token_count, _POSITION] = starts.repeat(token_counts) + count_within_groups(token_counts)
         tokens[:token_count, _SLOT] = slots.repeat(token_counts)
-        tokens[token_count:padded_count] = 0, 0, cache.padding_slot, 0, 0
+        tokens[token_count:padded_count] = 0, 0, cache.padding_slot, *_PADDING_PARTS * len(self._head_kinds)
+        tokens[token_count : token_count + len(padding_ids), _ID] = padding_ids
         shape = token_counts.tobytes(), first_spans.tobytes(), end_spans.tobytes()
         if shape != self._planned_shape:  # most decoding steps keep the plan of the step before
-            plan = attention_plan.plan_attention(self._sizes, token_counts, first_spans, end_spans)
-            tokens[:token_count, _FIRST_PART] = plan.first_parts
-            tokens[:token_count, _PART_COUNT] = plan.part_counts
-            items = self._items.edit()
-            items[0, 0] = len(plan.items)
-            items[1 : 1 + len(plan.items)] = plan.items
-            self._items.upload(1 + len(plan.items))
+            for kind, (sizes, item_table) in enumerate(zip(self._head_kinds, self._items, strict=True)):
+                plan = attention_plan.plan_attention(sizes, token_counts, first_spans, end_spans)
+                tokens[:token_count, _FIRST_PLAN_COLUMN + 2 * kind] = plan.first_parts
+                tokens[:token_count, _FIRST_PLAN_COLUMN + 2 * kind + 1] = plan.part_counts
+                items = item_table.edit()
+                items[0, 0] = len(plan.items)
+                items[1 : 1 + len(plan.items)] = plan.items
+                item_table.upload(1 + len(plan.items))
             self._planned_shape = shape
         self._tokens.upload(padded_count)
+        if self._stretches is not None:
+            upload_stretches(self._stretches, stretches)
         cache.upload_block_tables()
 
     def read(self, padded_count: int) -> PagedTokens:
         """Return the staged tokens. A CUDA graph can capture this call."""
         # Triton compiles a kernel anew for a pointer that is not aligned to 16 bytes, so each column gets an even size.
         table = self._tokens.on_device
-        columns = table.new_empty(_TOKEN_WORDS, padded_count + padded_count % 2)[:, :padded_count]
+        columns = table.new_empty(table.shape[1], padded_count + padded_count % 2)[:, :padded_count]
         columns.copy_(table[:padded_count].T)
-        ids, positions, slots, first_parts, part_counts = columns.unbind()
-        return PagedTokens(ids, positions, slots, first_parts, part_counts, self._items.on_device)
+        ids, positions, slots, *parts = columns.unbind()
+        plans = [DevicePlan(items.on_device, *parts[2 * kind : 2 * kind + 2]) for kind, items in enumerate(self._items)]
+        return PagedTokens(ids, positions, slots, plans, self._stretches.on_device if self._stretches else None)

@@ -22,11 +22,12 @@ from dspark.models.engines.on_cuda.attention_plan import SCRATCH_BYTES
 from dspark.models.engines.on_cuda.mirror import MirroredTable
 from dspark.models.engines.on_cuda.sizes import LOOKAHEAD_TOKENS, PAGE_TOKENS
 from dspark.models.engines.on_torch import host_copies
+from dspark.models.engines.on_torch.recurrent_cache import RecurrentCache
 from dspark.models.saved import Saved
 
 
 class KvShape(NamedTuple):
-    """The sizes of one network's keys and values."""
+    """The sizes of the keys and values of a network's layers that have one kind of heads."""
 
     layers: int
     kv_heads: int
@@ -41,6 +42,7 @@ class PagedKVCache:
     """The pages of `slots` sequences of up to `length` positions, and of `pool_tokens` positions in all.
 
     `networks` has a tensor [layers, pages, keys and values, kv_heads, PAGE_TOKENS, head_dim] for each of the `shapes`.
+    The target's come first, and a drafter's last. `recurrent` has the states of the target's recurrent layers.
     """
 
     @torch.inference_mode(False)
@@ -52,7 +54,9 @@ class PagedKVCache:
         pool_tokens: int | None,
         device: torch.device,
         dtype: torch.dtype,
+        recurrent: RecurrentCache | None = None,
     ) -> None:
+        self.recurrent = recurrent
         self.length = length
         self.padding_slot = slots
         self.device = device
@@ -101,7 +105,9 @@ class PagedKVCache:
         self._changed_slots.clear()
 
     def free(self, slot: int, keep: int = 0) -> None:
-        """Give up the slot's pages after its first `keep` positions."""
+        """Give up the slot's pages after its first `keep` positions, and its recurrent state if that is beyond them."""
+        if self.recurrent:
+            self.recurrent.forget(slot, keep)
         pages = self._pages_by_slot[slot]
         while len(pages) > count_pages(keep):
             page = pages.pop()

@@ -1,4 +1,4 @@
-"""A dense decoder whose passes use the paged KV cache. Targets and draft models are both such decoders."""
+"""A decoder whose passes use the paged KV cache. Targets and draft models are both such decoders."""
 
 from collections.abc import Sequence
 
@@ -6,39 +6,75 @@ import torch
 from torch import Tensor
 
 from dspark.models.engines.on_cuda.attention_plan import HeadSizes
-from dspark.models.engines.on_cuda.paged_attention import PagedAttention, PagedOperators, causal_keys
+from dspark.models.engines.on_cuda.paged_attention import LayerPages, PagedAttention, PagedOperators, causal_keys
 from dspark.models.engines.on_cuda.paged_batch import PagedBatch, PagedTokens, SegmentArrays
 from dspark.models.engines.on_cuda.paged_cache import KvShape, PagedKVCache
+from dspark.models.engines.on_cuda.paged_recurrence import PagedRecurrence
 from dspark.models.engines.on_cuda.sizes import MAX_GRAPH_TOKENS
 from dspark.models.engines.on_torch.decoder import TargetModel
+from dspark.models.engines.on_torch.recurrent_cache import RecurrentCache
 from dspark.models.segments import Segment
 
 
 class PagedDecoder:
-    """A `network` that was built on `operators`. Its entries are those of `PagedKVCache.networks[network_index]`."""
+    """A `network` that was built on `operators`.
 
-    def __init__(self, network: TargetModel, operators: PagedOperators, network_index: int = 0) -> None:
+    Its layers with one kind of heads share a tensor of `PagedKVCache.networks`. A target has the first of those, and a
+    drafter the last.
+    """
+
+    def __init__(self, network: TargetModel, operators: PagedOperators, *, is_drafter: bool = False) -> None:
         config = network.config
         self.network = network
         self.operators = operators
-        self.head_sizes = HeadSizes(config.heads, config.kv_heads, config.head_dim)
-        self.kv_shape = KvShape(config.layers, config.kv_heads, config.head_dim)
-        self._network_index = network_index
+        self._is_drafter = is_drafter
+        layers_by_kind: dict[HeadSizes, list[int]] = {}
+        for index in range(config.layers):
+            sizes = config.layer(index)
+            if sizes.kv_heads and sizes.kv_source_layer == index:
+                layers_by_kind.setdefault(HeadSizes(config.heads, sizes.kv_heads, sizes.head_dim), []).append(index)
+        self._head_kinds = list(layers_by_kind)
+        self.kv_shapes = [KvShape(len(layers), kind.kv_heads, kind.head_dim) for kind, layers in layers_by_kind.items()]
+        self._places = {
+            layer: (kind, place)
+            for kind, layers in enumerate(layers_by_kind.values())
+            for place, layer in enumerate(layers)
+        }
+        """The kind of each layer that has pages, and its place among the layers of that kind."""
         self._eager_batch = self.new_batch(1)
 
     def new_batch(self, max_tokens: int) -> PagedBatch:
-        return PagedBatch(self.head_sizes, max_tokens, self.network.device)
+        is_recurrent = self.network.config.delta_net is not None
+        return PagedBatch(self._head_kinds, max_tokens, self.network.device, is_recurrent=is_recurrent)
+
+    @torch.inference_mode(False)
+    def new_cache(
+        self, slots: int, length: int, pool_tokens: int | None = None, drafter_shapes: Sequence[KvShape] = ()
+    ) -> PagedKVCache:
+        network = self.network
+        shapes = [*self.kv_shapes, *drafter_shapes]
+        recurrent = RecurrentCache(network.config, slots, network.device) if network.config.delta_net else None
+        return PagedKVCache(shapes, slots, length, pool_tokens, network.device, network.dtype, recurrent)
 
     def run(
         self, cache: PagedKVCache, tokens: PagedTokens, tap_layers: Sequence[int] = ()
     ) -> tuple[Tensor, Tensor | None]:
         """Return the tokens' residual stream before the final norm, and their taps (hidden states for a drafter)."""
         network = self.network
+        own_networks = cache.networks[-len(self.kv_shapes) :] if self._is_drafter else cache.networks
+
+        def find_pages(layer: int) -> LayerPages:
+            kind, place = self._places[network.config.layer(layer).kv_source_layer]
+            return LayerPages(own_networks[kind][place], kind)
+
         find_keys = causal_keys(tokens.positions, network.config.window)
-        attention = PagedAttention(self.operators, cache, cache.networks[self._network_index], tokens, find_keys)
+        attention = PagedAttention(self.operators, cache, tokens, find_pages, find_keys)
+        recurrence = None
+        if cache.recurrent is not None and tokens.stretches is not None:
+            recurrence = PagedRecurrence(cache.recurrent, tokens.stretches)
         # A draft model's context may be shorter than the text. It then only drafts badly.
         rotary_positions = tokens.positions.clamp(max=network.max_positions - 1)
-        return network.run_layers(tokens.ids, rotary_positions, attention, tap_layers)
+        return network.run_layers(tokens.ids, rotary_positions, attention, tap_layers, recurrence)
 
     def run_segments(
         self, cache: PagedKVCache, segments: Sequence[Segment], tap_layers: Sequence[int] = ()

@@ -44,19 +44,17 @@ class PagedTarget:
         dtype: torch.dtype = torch.bfloat16,
         operators: PagedOperators | None = None,
     ) -> PagedTarget:
-        """Load a dense decoder. By default it runs on the kernels, if those pass their trial on this GPU."""
+        """Load a decoder. By default it runs on the kernels, if those pass their trial on this GPU."""
         if threads is not None:
             torch.set_num_threads(threads)
-        operators = operators or trial.choose_operators(torch.device(device), source.config)
+        operators = operators or trial.choose_operators(torch.device(device), source)
         network = load_target(source, device=device, dtype=dtype, max_positions=max_positions, operators=operators)
         decoder = PagedDecoder(network, operators)
         trial.compile_kernels(decoder)
         return cls(decoder)
 
     def new_cache(self, slots: int, length: int, pool: int | None = None) -> PagedKVCache:
-        network = self.decoder.network
-        shapes = [self.decoder.kv_shape, *self.drafter_shapes]
-        return PagedKVCache(shapes, slots, length, pool, network.device, network.dtype)
+        return self.decoder.new_cache(slots, length, pool, self.drafter_shapes)
 
     def copy_kv(self, cache: PagedKVCache, source: int, slot: int, count: int, start: int = 0) -> None:
         cache.share(source, slot, count, start)
@@ -71,6 +69,16 @@ class PagedTarget:
     @torch.inference_mode()
     def restore_kv(self, cache: PagedKVCache, saved: Saved, slot: int, count: int, start: int = 0) -> None:
         cache.restore(saved, slot, count, start)
+
+    @torch.inference_mode()
+    def save_state(self, cache: PagedKVCache, slot: int, position: int) -> Saved:
+        assert cache.recurrent is not None
+        return cache.recurrent.save(slot, position)
+
+    @torch.inference_mode()
+    def restore_state(self, cache: PagedKVCache, state: Saved, slot: int) -> None:
+        assert cache.recurrent is not None
+        cache.recurrent.restore(state, slot)
 
     def free_slot(self, cache: PagedKVCache, slot: int, keep: int = 0) -> None:
         cache.free(slot, keep)

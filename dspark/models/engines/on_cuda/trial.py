@@ -1,25 +1,31 @@
 """Compiles the Triton kernels at the start, and checks on this GPU that they are right and give equal bits.
 
-The trial runs a random model of one layer, with the heads of the model that is about to be served. It takes well under
-a second once Triton has the kernels in its cache.
+The trial multiplies by random weights in the formats of the model that is about to be served. It then runs a random
+model with that one's heads, and one layer of each of its kinds.
 """
 
 import logging
 import time
+from collections.abc import Collection, Sequence
 from copy import replace
 
 import torch
 from torch import Tensor
 
-from dspark.models.config import DecoderConfig
+from dspark.models.config import DecoderConfig, MoeConfig
 from dspark.models.engines.on_cuda.attention_plan import SPAN_TOKENS
 from dspark.models.engines.on_cuda.paged_attention import PagedOperators
 from dspark.models.engines.on_cuda.paged_batch import SegmentArrays
 from dspark.models.engines.on_cuda.paged_cache import PagedKVCache
 from dspark.models.engines.on_cuda.paged_decoder import PagedDecoder
+from dspark.models.engines.on_torch.coded.experts_on_torch import Gating
 from dspark.models.engines.on_torch.decoder import TargetModel
 from dspark.models.engines.on_torch.graphs import StepGraphs
+from dspark.models.engines.on_torch.kept_formats import WEIGHTS_PER_SCALE, MatrixFormat, choose_format
+from dspark.models.engines.on_torch.matrix import Matrix
+from dspark.models.engines.on_torch.routed_experts import ExpertProjection, ExpertWeights
 from dspark.models.engines.on_torch.triton_trial import RELATIVE_TOLERANCE, describe_triton_error
+from dspark.models.files.target_source import TargetSource
 from dspark.models.segments import Segment
 from dspark.models.shapes import target_shapes
 
@@ -47,10 +53,11 @@ _COMPILED_TOKEN_COUNTS = (16, 32, 64, 128, 256, 512, 1024, 2048, 4096)
 _PROGRESS_INTERVAL_S = 2.0
 
 
-def choose_operators(device: torch.device, config: DecoderConfig) -> PagedOperators:
+def choose_operators(device: torch.device, source: TargetSource) -> PagedOperators:
     """Return the kernels if they pass their trial for this model. Otherwise warn, and return the reference."""
     logger.info("checking the GPU's kernels, which a first start has to compile")
-    if fault := find_kernel_fault(device, config):
+    formats = {choose_format(name, stored, keeps_all=True) for name, stored in source.stored_with_fp8()}
+    if fault := find_kernel_fault(device, source.config, formats):
         logger.warning(
             "the model runs on plain torch, which is slower, and where drafts and other requests can "
             "change a text by rounding, because %s",
@@ -62,11 +69,20 @@ def choose_operators(device: torch.device, config: DecoderConfig) -> PagedOperat
     return TritonOperators(device)
 
 
-def find_kernel_fault(device: torch.device | str, config: DecoderConfig = _EXAMPLE_CONFIG) -> str | None:
-    """Return why the kernels cannot serve a model with this config on `device`, or None if they can."""
+def find_kernel_fault(
+    device: torch.device | str,
+    config: DecoderConfig = _EXAMPLE_CONFIG,
+    formats: Collection[MatrixFormat] = (MatrixFormat.FLOATS,),
+) -> str | None:
+    """Return why the kernels cannot serve a model with this config and these formats, or None if they can."""
+    device = torch.device(device)
     try:
         with torch.inference_mode():
-            return _compare_tiles(torch.device(device)) or _compare_passes(torch.device(device), config)
+            for matrix_format in sorted(formats):
+                fault = _compare_tiles(device, matrix_format)
+                if fault := fault or (config.experts and _compare_experts(device, config.experts, matrix_format)):
+                    return fault
+            return _compare_passes(device, config)
     except Exception as error:  # Triton's compiler, the C compiler and the driver each raise their own types
         return describe_triton_error(error)
 
@@ -75,8 +91,7 @@ def compile_kernels(decoder: PagedDecoder) -> None:
     """Compile the kernels for passes of every size, so that no request waits for Triton. Show the progress."""
     if not decoder.operators.uses_kernels or _is_interpreted():
         return
-    network = decoder.network
-    cache = PagedKVCache([decoder.kv_shape] * 2, 1, 1, None, network.device, network.dtype)
+    cache = decoder.new_cache(1, 1)
     next_report_s = time.monotonic() + _PROGRESS_INTERVAL_S
     for done_count, token_count in enumerate(_COMPILED_TOKEN_COUNTS, start=1):
         decoder.compile_pass(cache, token_count)
@@ -91,46 +106,100 @@ def _is_interpreted() -> bool:
     return bool(triton.knobs.runtime.interpret)
 
 
-def _compare_tiles(device: torch.device) -> str | None:
+def make_random_matrix(rows: int, columns: int, matrix_format: MatrixFormat, device: torch.device) -> Matrix:
+    """Return a matrix whose products with normal numbers are of the order of 1."""
+    random = torch.Generator().manual_seed(rows)
+    normal = torch.randn(rows, columns, generator=random)
+    if matrix_format is MatrixFormat.FLOATS:
+        return Matrix(normal * columns**-0.5).to(device, torch.bfloat16)
+    if matrix_format in (MatrixFormat.FP8, MatrixFormat.FP8_BLOCKS):
+        codes = normal.to(torch.float8_e4m3fn).view(torch.uint8)
+    else:
+        codes = torch.randint(256, (rows, columns // 2), generator=random, dtype=torch.uint8)
+    scales = None
+    if weights_per_scale := WEIGHTS_PER_SCALE.get(matrix_format):
+        scales = 0.1 + torch.rand(rows, columns // weights_per_scale, generator=random)
+        if matrix_format is MatrixFormat.MXFP4:
+            scales = (127 + scales.log2()).to(torch.uint8)
+        elif matrix_format is MatrixFormat.NVFP4:
+            scales = scales.to(torch.float8_e4m3fn).view(torch.uint8)
+    factors = (0.5 + torch.rand(rows, generator=random)) * columns**-0.5
+    return Matrix(codes, scales, factors, matrix_format).to(device, torch.bfloat16)
+
+
+def _compare_tiles(device: torch.device, matrix_format: MatrixFormat) -> str | None:
     """Check that all tiles of the product give the same bits."""
     from dspark.models.engines.on_cuda.kernels import matmul
 
+    x = torch.randn(40, 1024, generator=torch.Generator().manual_seed(0)).to(device, torch.bfloat16)
+    weight = make_random_matrix(80, 1024, matrix_format, device)
+    tiles = matmul.Tiling.for_gpu(device, matrix_format).tiles
+    results = [matmul.multiply(x, weight, None, None, None, torch.float32, tile) for tile in tiles]
+    return _judge(f"products with {matrix_format}", results, x.float() @ weight.decode(torch.float32).float().T)
+
+
+def _compare_experts(device: torch.device, config: MoeConfig, matrix_format: MatrixFormat) -> str | None:
+    """Check that all tiles of the experts give the same bits."""
+    from dspark.models.engines.on_cuda.kernels import experts
+
+    config = replace(config, count=config.active + 2, width=_TRIAL_WIDTH // 2)
+    shapes = (config.width, _TRIAL_WIDTH), (config.width, _TRIAL_WIDTH), (_TRIAL_WIDTH, config.width)
+    matrices = [make_random_matrix(config.count * rows, columns, matrix_format, device) for rows, columns in shapes]
+    weights = ExpertWeights(config, [ExpertProjection(matrix, None) for matrix in matrices], Gating(), None)
     random = torch.Generator().manual_seed(0)
-    x, weight = (torch.randn(rows, 1024, generator=random).to(device, torch.bfloat16) for rows in (40, 80))
-    first, *others = (
-        matmul.multiply(x, weight, None, None, None, torch.float32, tile)
-        for tile in matmul.Tiling.for_gpu(device).tiles
-    )
+    x = torch.randn(20, _TRIAL_WIDTH, generator=random).to(device, torch.bfloat16)
+    # No two scores of a token are equal, since torch breaks ties in no fixed way.
+    scores = (torch.rand(len(x), config.count, generator=random).argsort() / 4).to(device, torch.bfloat16)
+    results = [experts.run_experts(x, scores, weights, tile_rows) for tile_rows in experts.TILE_ROWS]
+    expected = PagedOperators().routed_experts(weights, torch.bfloat16, None)(x, scores)
+    return _judge(f"experts in {matrix_format}", results, expected)
+
+
+def _judge(operator: str, results: Sequence[Tensor], expected: Tensor) -> str | None:
+    first, *others = results
     if not all(torch.equal(first, other) for other in others):
-        return "the kernels' products have other bits in other batch sizes on this GPU"
-    return None if _is_close(first, x.float() @ weight.float().T) else "the kernels' products are wrong on this GPU"
+        return f"the kernels' {operator} have other bits in other batch sizes on this GPU"
+    return None if _is_close(first, expected) else f"the kernels' {operator} are wrong on this GPU"
+
+
+def _shrink(config: DecoderConfig) -> DecoderConfig:
+    """Return a narrow model with one layer of each kind. It has no experts, since rounding can change their choice."""
+    kinds = sorted({(config.is_recurrent(layer), config.window(layer)) for layer in range(config.layers)})
+    recurrent_layers = tuple(index for index, (is_recurrent, _) in enumerate(kinds) if is_recurrent)
+    return replace(
+        config,
+        vocab_size=_TRIAL_WIDTH,
+        hidden_size=_TRIAL_WIDTH,
+        intermediate_size=_TRIAL_WIDTH,
+        layers=len(kinds),
+        max_context=_PROMPT_TOKENS,
+        windows=tuple(window for _, window in kinds) if config.windows else (),
+        delta_net=config.delta_net and replace(config.delta_net, layers=recurrent_layers),
+        unrotated_layers=(),
+        reusing_layers=0,
+        experts=None,
+        # Random heads would attend to one key alone, and rounding would decide which.
+        unscaled_scores=False,
+    )
 
 
 def _compare_passes(device: torch.device, config: DecoderConfig) -> str | None:
     """Compare a prompt's logits with the reference's, and with those of single steps in a CUDA graph."""
     from dspark.models.engines.on_cuda.triton_operators import TritonOperators
 
-    config = replace(
-        config,
-        vocab_size=_TRIAL_WIDTH,
-        hidden_size=_TRIAL_WIDTH,
-        intermediate_size=_TRIAL_WIDTH,
-        layers=1,
-        max_context=_PROMPT_TOKENS,
-        windows=config.windows[:1],
-        unrotated_layers=(),
-    )
+    config = _shrink(config)
     random = torch.Generator().manual_seed(0)
     weights = {
         name: torch.randn(shape, generator=random) * shape[-1] ** -0.5 + (1 if name.endswith("norm.weight") else 0)
         for name, shape in target_shapes(config).items()
     }
+    weights |= {name: -weight.abs() for name, weight in weights.items() if name.endswith("decay.weight")}
     prompt = torch.randint(config.vocab_size, (_PROMPT_TOKENS,), generator=random).tolist()
 
     def run_prompt(operators: PagedOperators) -> tuple[PagedDecoder, PagedKVCache, Tensor]:
         network = TargetModel(config, weights, device=str(device), dtype=torch.bfloat16, operators=operators)
         decoder = PagedDecoder(network, operators)
-        cache = PagedKVCache([decoder.kv_shape], 1, _PROMPT_TOKENS, None, device, network.dtype)
+        cache = decoder.new_cache(1, _PROMPT_TOKENS)
         hidden, _ = decoder.run_segments(cache, [Segment(0, 0, prompt)])
         return decoder, cache, network.head(hidden[-_COMPARED_TOKENS:].clone())[0]
 
@@ -161,4 +230,4 @@ def _step_in_graph(decoder: PagedDecoder, cache: PagedKVCache, prompt: list[int]
 
 
 def _is_close(actual: Tensor, expected: Tensor) -> bool:
-    return bool((actual - expected.float()).norm() <= RELATIVE_TOLERANCE * expected.float().norm())
+    return bool((actual.float() - expected.float()).norm() <= RELATIVE_TOLERANCE * expected.float().norm())

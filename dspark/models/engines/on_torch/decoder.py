@@ -26,9 +26,11 @@ from dspark.models.config import DecoderConfig
 from dspark.models.description import STREAM_MEAN
 from dspark.models.engines.on_torch.attention import Attention, lay_out
 from dspark.models.engines.on_torch.decoder_layer import DecoderLayer, LayerInputs
+from dspark.models.engines.on_torch.delta_mixer import RecurrentPass
 from dspark.models.engines.on_torch.hyper_layer import HyperConnectionMixer, HyperLayer, PassInputs
 from dspark.models.engines.on_torch.kv_cache import KVCache
 from dspark.models.engines.on_torch.layer_weights import LayerWeights
+from dspark.models.engines.on_torch.matrix import Matrix
 from dspark.models.engines.on_torch.operators import PLAIN_TORCH, Operators
 from dspark.models.engines.on_torch.placing import joined_weights
 from dspark.models.engines.on_torch.ragged_attention import RaggedAttention
@@ -58,7 +60,7 @@ class NetworkResult:
 class TargetModel:
     """The network of a loaded target. It is not thread-safe.
 
-    `weights` are the tensors of `target_shapes`, in any float dtype or in MXFP4. If they come from an iterator, they
+    `weights` are the tensors of `target_shapes`, in any float dtype or as a `Matrix`. From an iterator, they
     move to the device one by one, and are never all in host memory. With tensor parallelism, `config` and `weights`
     describe only this rank's `share`. A config with `ngrams` needs its `ngram_table`.
 
@@ -68,7 +70,7 @@ class TargetModel:
     def __init__(
         self,
         config: DecoderConfig,
-        weights: Mapping[str, Tensor] | Iterable[tuple[str, Tensor]],
+        weights: Mapping[str, Tensor] | Iterable[tuple[str, Tensor | Matrix]],
         *,
         device: str = "cpu",
         dtype: torch.dtype = torch.float32,
@@ -85,12 +87,12 @@ class TargetModel:
         self.device = torch.device(device)
         self.dtype = dtype
         named_weights = weights.items() if isinstance(weights, Mapping) else weights
-        weights = joined_weights(config, named_weights, self.device, dtype)
+        placed = joined_weights(config, named_weights, self.device, dtype)
         self.staging = DeviceStaging(self.device, grows=True)
         self._embedding_scale = torch.tensor(config.embedding_scale, dtype=dtype).item()  # rounded, as in training
         self._embedding_norm = operators.norm(None, config.rms_eps) if config.embedding_norm else None
-        self.embed = weights["model.embed_tokens.weight"]
-        model_weights = LayerWeights(weights, "model.", config.rms_eps, operators)
+        model_weights = LayerWeights(placed, "model.", config.rms_eps, operators)
+        self.embed = model_weights.embedding
         has_streams = config.hyper_connections is not None
         self._norm = (  # with hyper-connections, a last mixer replaces the final norm
             HyperConnectionMixer(config, "head_mixer", model_weights, injects=False)
@@ -112,12 +114,13 @@ class TargetModel:
         self._layers: list[DecoderLayer] = []
         self._hyper_layers: list[HyperLayer] = []
         for index in range(config.layers):
-            layer_weights = LayerWeights(weights, f"model.layers.{index}.", config.rms_eps, operators)
+            layer_weights = LayerWeights(placed, f"model.layers.{index}.", config.rms_eps, operators)
             if has_streams:
                 self._hyper_layers.append(HyperLayer(config, index, layer_weights, self._rope, ranks))
             else:
                 self._layers.append(DecoderLayer(config, index, layer_weights, ranks))
-        self._lm_head = operators.lm_head(self.embed if config.tied_embeddings else weights["lm_head.weight"])
+        head = self.embed if config.tied_embeddings else placed["lm_head.weight"]
+        self.lm_head = operators.lm_head(head if isinstance(head, Matrix) else Matrix(head))
 
     def new_cache(self, slots: int, length: int) -> KVCache:
         return KVCache(self.config, slots, length, self.device, self.dtype)
@@ -137,7 +140,8 @@ class TargetModel:
         Raises ValueError if a slot's recurrent state cannot be rolled back to the start of its segment.
         """
         finite = None
-        recurrence = Recurrence(cache.recurrent, segments) if cache.recurrent else None
+        stretches = cache.recurrent.begin(segments) if cache.recurrent else []
+        recurrence = Recurrence(cache.recurrent, stretches) if cache.recurrent else None
         if self._hyper_layers:
             x, taps = self._run_hyper_connections(cache, segments, tap_layers, logit_rows, recurrence)
         elif self.device.type == "cpu":
@@ -151,8 +155,8 @@ class TargetModel:
         else:
             x, taps, finite = self._run_on_gpu(cache, segments, tap_layers, logit_rows, recurrence)
         logits, hidden = self.head(x)
-        if recurrence:
-            recurrence.finish()
+        if cache.recurrent:
+            cache.recurrent.finish(segments, stretches)
         return NetworkResult(logits, taps, hidden, finite)
 
     def head(self, x: Tensor) -> tuple[Tensor, Tensor]:
@@ -160,7 +164,7 @@ class TargetModel:
         hidden = self._norm(x)
         scale = self.config.logit_scale
         cap = self.config.logit_cap
-        logits = self._lm_head(hidden)
+        logits = self.lm_head(hidden)
         if scale != 1:
             logits *= scale
         if cap:
@@ -232,7 +236,7 @@ class TargetModel:
         positions: Tensor,
         attention: Attention,
         tap_layers: Sequence[int],
-        recurrence: Recurrence | None = None,
+        recurrence: RecurrentPass | None = None,
     ) -> tuple[Tensor, Tensor | None]:
         """Run the embedding and all layers. Return the residual stream before the final norm, and the taps."""
         assert not self._hyper_layers, "the host plans a pass over sparse attention: call `TargetModel.forward`"

@@ -14,10 +14,10 @@ from dspark.models.config import DecoderConfig
 from dspark.models.engines.on_torch.activations import activate, sigmoid
 from dspark.models.engines.on_torch.attention import Attention
 from dspark.models.engines.on_torch.delta_layer import DeltaLayer
+from dspark.models.engines.on_torch.delta_mixer import RecurrentPass
 from dspark.models.engines.on_torch.feed_forward import Mlp, MoeLayer, all_reduce
 from dspark.models.engines.on_torch.layer_weights import LayerWeights
 from dspark.models.engines.on_torch.operators import HeadTransform, Norm
-from dspark.models.engines.on_torch.recurrence import Recurrence
 from dspark.models.engines.shares import NetworkRanks
 
 
@@ -96,10 +96,10 @@ class DecoderLayer:
         angles: tuple[Tensor, Tensor],
         attention: Attention,
         layer_input: Tensor | None,
-        recurrence: Recurrence | None = None,
+        recurrence: RecurrentPass | None = None,
     ) -> Tensor:
         """Return the residual stream [tokens, d] after this layer. `layer_input` is its part of `LayerInputs`."""
-        x = self._add_attention(x, angles, attention, recurrence)
+        x = self.add_attention(x, angles, attention, recurrence)
         if self._fuses_residual and isinstance(self._feed_forward, Mlp):
             x = self._feed_forward.apply_to_normed(self._feed_forward.norm(x), residual=x)
         else:
@@ -108,16 +108,18 @@ class DecoderLayer:
             x = x + self._per_layer_input(x, layer_input)
         return x if self._output_scale is None else x * self._output_scale
 
-    def _add_attention(
-        self, x: Tensor, angles: tuple[Tensor, Tensor], attention: Attention, recurrence: Recurrence | None
+    def add_attention(
+        self, x: Tensor, angles: tuple[Tensor, Tensor], attention: Attention, recurrence: RecurrentPass | None = None
     ) -> Tensor:
+        """Return the residual stream after the layer's first half, which is all that writes to the KV cache."""
+        residual = x if self._fuses_residual else None
         if isinstance(self._attention, DeltaLayer):
-            assert recurrence is not None, "the host plans a pass over recurrent layers: call `TargetModel.forward`"
-            attended = self._attention(x, recurrence)
-        elif self._fuses_residual:
-            return self._attention(x, angles, attention, residual=x)
+            assert recurrence is not None
+            attended = self._attention(x, recurrence, residual)
         else:
-            attended = self._attention(x, angles, attention)
+            attended = self._attention(x, angles, attention, residual)
+        if self._fuses_residual:
+            return attended
         return self._add_residual(x, all_reduce(attended, self._ranks), self._attention_output_norm)
 
     def _add_residual(self, x: Tensor, output: Tensor, norm: Callable[[Tensor], Tensor]) -> Tensor:

@@ -7,22 +7,19 @@ that changes the bits of KV entries, and is part of the key of a cached prefix o
 """
 
 import logging
-import math
 
 from dspark.models.config import ModelConfigError
 from dspark.models.description import ModelDescription
 from dspark.models.engines import arithmetic
 from dspark.models.engines.decoders import DecoderEngine
 from dspark.models.engines.engine import AUTO, ModelEngineOptions
-from dspark.models.engines.on_torch.fp4_experts import stays_quantized
+from dspark.models.engines.on_torch.kept_formats import count_weight_bytes
 from dspark.models.engines.on_torch.support import check_unrotated
 from dspark.models.engines.packed.arm_timing import DOTPROD
 from dspark.models.engines.packed.weights import best_instructions
 from dspark.models.engines.shares import RankShare
-from dspark.models.files.stored_tensor import stored_bytes
 from dspark.models.files.target_source import TargetSource
 from dspark.models.segments import Target
-from dspark.models.shapes import target_shapes
 from dspark.native import step_library
 from dspark.process.installation import packages
 
@@ -59,10 +56,7 @@ class TorchEngine(DecoderEngine):
             )
 
     def weight_bytes(self) -> float:
-        shapes = target_shapes(self.source.config)
-        stored = self.source.stored()
-        fp4_bytes = {name: stored_bytes(item.kind, item.shape) for name, item in stored if stays_quantized(name, item)}
-        return sum(fp4_bytes.get(name) or self._element_bytes * math.prod(shape) for name, shape in shapes.items())
+        return count_weight_bytes(self.source.config, dict(self.source.stored()), self._element_bytes, keeps_all=False)
 
     def _load(self, positions: int | None, share: RankShare | None) -> Target:
         from dspark.models.engines.on_torch.target import TorchTarget

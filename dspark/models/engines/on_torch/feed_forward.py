@@ -4,18 +4,15 @@ Each class takes the residual stream, applies its input norm, and returns what i
 `ranks`, it holds one tensor-parallel shard, and all-reduces the result.
 """
 
-from collections.abc import Callable
-
 import torch
 from torch import Tensor
 
 from dspark.models.config import DecoderConfig, MoeConfig
 from dspark.models.engines.on_torch import activations
-from dspark.models.engines.on_torch.coded.experts import RoutedSum, on_gpu
-from dspark.models.engines.on_torch.coded.experts_on_torch import Gating, OneByOne, StackedExpertMatrix
-from dspark.models.engines.on_torch.coded.formats import decode_fp4
+from dspark.models.engines.on_torch.coded.experts_on_torch import Gating
 from dspark.models.engines.on_torch.layer_weights import LayerWeights
-from dspark.models.engines.on_torch.linear import Linear
+from dspark.models.engines.on_torch.matrix import Matrix
+from dspark.models.engines.on_torch.routed_experts import ExpertProjection, ExpertWeights
 from dspark.models.engines.shares import NetworkRanks
 
 _GELU_GATING = Gating(slope=activations.GELU_SLOPE, cubic=activations.GELU_CUBIC)
@@ -43,7 +40,7 @@ class Mlp:
 
 
 class MoeLayer:
-    """An MoE layer, as `config.MoeConfig` describes it. The routing stays on a GPU, so a CUDA graph can capture it."""
+    """An MoE layer, as `config.MoeConfig` describes it."""
 
     def __init__(self, config: DecoderConfig, weights: LayerWeights, ranks: NetworkRanks | None = None) -> None:
         assert config.experts is not None
@@ -51,21 +48,23 @@ class MoeLayer:
         self._experts = experts = config.experts
         self._shared_expert = Mlp(config, weights) if config.intermediate_size else None
         self._norm = self._shared_expert.norm if self._shared_expert else weights.norm("post_attention_layernorm")
-        self._shared_gate = Linear(weights.take("mlp.shared_gate")[None]) if experts.shared_gate else None
+        self._shared_gate = None
+        if experts.shared_gate:
+            self._shared_gate = weights.operators.linear(Matrix(weights.take("mlp.shared_gate")[None]))
         self._router = weights.linear("mlp.router")
         self._router_norm = weights.norm("router_norm")
         self._input_norm = weights.norm("experts_input_norm")
         self._output_norm = weights.norm("experts_output_norm")
         self._shared_norm = weights.norm("shared_output_norm")
-        self._expert_scales = weights.take("mlp.expert_scales") if experts.own_norms else None
-        self._routed_experts = _build_routed_experts(experts, config.gelu, weights)
+        expert_weights = _take_expert_weights(experts, config.gelu, weights)
+        self._routed_experts = weights.operators.routed_experts(expert_weights, weights.dtype, ranks)
 
     def __call__(self, x: Tensor) -> Tensor:
         normed = expert_input = router_input = self._norm(x)
         if self._experts.own_norms:
             expert_input = self._input_norm(x)
             router_input = self._router_norm(x) * x.shape[1] ** -0.5
-        routed_output = self._routed_experts(expert_input, *self._route(router_input)).to(x.dtype)
+        routed_output = self._routed_experts(expert_input, self._router(router_input))
         if self._shared_expert is None:
             return self._output_norm(all_reduce(routed_output, self._ranks))
         shared_output = self._shared_expert.apply_to_normed(normed)
@@ -78,44 +77,11 @@ class MoeLayer:
     def _gate_shared(self, shared: Tensor, normed: Tensor) -> Tensor:
         return shared if self._shared_gate is None else shared * activations.sigmoid(self._shared_gate(normed))
 
-    def _route(self, normed: Tensor) -> tuple[Tensor, Tensor]:
-        """Return the experts [tokens, active] that each token is routed to, and their weights in fp32."""
-        scores = self._router(normed).float()
-        top_scores, chosen = scores.topk(self._experts.active)
-        if self._ranks is not None:
-            chosen = _take_choice_of_rank_0(chosen, self._experts.count, self._ranks)
-            top_scores = scores.gather(1, chosen)
-        routing_weights = scores.softmax(1).gather(1, chosen) if self._experts.softmax_of_all else top_scores.softmax(1)
-        if self._expert_scales is not None:
-            routing_weights = routing_weights * self._expert_scales[chosen]
-        return chosen, routing_weights
 
-
-def _take_choice_of_rank_0(chosen: Tensor, expert_count: int, ranks: NetworkRanks) -> Tensor:
-    """Return the experts that rank 0 has chosen, without waiting for a GPU.
-
-    Each rank has a slice of every expert, so all must run the same experts. But the last bit of a router's score
-    depends on the hardware, and can decide a near tie. The received ids are clamped, since they index the weights.
-    """
-    expert_ids = chosen.float() if ranks.rank == 0 else torch.zeros_like(chosen, dtype=torch.float32)
-    return ranks.sum_tensor(expert_ids).long().clamp(0, expert_count - 1)
-
-
-def _build_routed_experts(experts: MoeConfig, gelu: bool, weights: LayerWeights) -> RoutedSum:
+def _take_expert_weights(experts: MoeConfig, gelu: bool, weights: LayerWeights) -> ExpertWeights:
     gating = _GELU_GATING if gelu else Gating()
     if experts.limit:  # gpt-oss's clamped SwiGLU
         gating = Gating(experts.limit, slope=1.702, offset=1.0)
-    stacks = [weights.stack(f"mlp.experts.{part}_proj", experts.count) for part in ("gate", "up", "down")]
-    if weights.device.type != "cpu":
-        return on_gpu(stacks, 0, gating, weights.dtype)
-    products = [[_build_expert_matmul(stack, expert) for expert in range(experts.count)] for stack in stacks]
-    return OneByOne(lambda matrix, expert, x: products[matrix][expert](x), range(experts.count), gating)
-
-
-def _build_expert_matmul(stack: StackedExpertMatrix, expert: int) -> Callable[[Tensor], Tensor]:
-    """Return the product with one expert's matrix on a CPU, where `Linear` gives the same bits in any batch."""
-    matrix, scales, bias = (None if part is None else part[expert] for part in stack)
-    assert matrix is not None
-    if scales is None:
-        return Linear(matrix, bias)
-    return lambda x: Linear(decode_fp4(matrix, scales).to(x.dtype), bias)(x)
+    names = [f"mlp.experts.{part}_proj" for part in ("gate", "up", "down")]
+    projections = [ExpertProjection(weights.take_matrix(name), weights.take_bias(name)) for name in names]
+    return ExpertWeights(experts, projections, gating, weights.take("mlp.expert_scales") if experts.own_norms else None)

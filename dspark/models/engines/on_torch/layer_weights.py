@@ -5,13 +5,15 @@ The torch decoder's constructors ask for these operations by name, so they need 
 
 from collections.abc import Callable
 from dataclasses import dataclass
+from itertools import groupby
 
 from torch import Tensor
 from torch.nn import functional as F
 
-from dspark.models.engines.on_torch.coded.experts_on_torch import StackedExpertMatrix
-from dspark.models.engines.on_torch.linear import Linear
+from dspark.models.engines.on_torch.linear import ConcatenatedLinear, Linear
+from dspark.models.engines.on_torch.matrix import Matrix
 from dspark.models.engines.on_torch.operators import PLAIN_TORCH, Operators
+from dspark.models.engines.on_torch.placing import FUSED_MODULES
 
 EMBEDDING = "model.embed_tokens.weight"
 
@@ -34,34 +36,54 @@ class LayerWeights:
     `tensors` comes from `joined_weights`, which has checked it against the config.
     """
 
-    def __init__(self, tensors: dict[str, Tensor], prefix: str, eps: float, operators: Operators = PLAIN_TORCH) -> None:
+    def __init__(
+        self, tensors: dict[str, Tensor | Matrix], prefix: str, eps: float, operators: Operators = PLAIN_TORCH
+    ) -> None:
         self.operators = operators
         self._tensors = tensors
         self._prefix = prefix
-        self._eps = eps
-        self.device = tensors[EMBEDDING].device
-        self.dtype = tensors[EMBEDDING].dtype
+        self.eps = eps
+        embedding = tensors[EMBEDDING]
+        assert isinstance(embedding, Tensor)
+        self.embedding = embedding
+        self.device = embedding.device
+        self.dtype = embedding.dtype
 
     def take(self, name: str) -> Tensor:
-        return self._tensors.pop(f"{self._prefix}{name}.weight")
+        tensor = self._take_optional(f"{name}.weight")
+        assert tensor is not None, name
+        return tensor
+
+    def take_matrix(self, name: str) -> Matrix:
+        weight = self._tensors.pop(f"{self._prefix}{name}.weight")
+        return weight if isinstance(weight, Matrix) else Matrix(weight)
+
+    def take_bias(self, name: str) -> Tensor | None:
+        return self._take_optional(f"{name}.bias")
 
     def norm(self, name: str, eps: float | None = None) -> Callable[[Tensor], Tensor]:
         """Return a norm, or the identity if the family does not have it. `eps` replaces the model's usual epsilon."""
         weight = self._take_optional(f"{name}.weight")
-        return (lambda x: x) if weight is None else self.operators.norm(weight, eps or self._eps)
+        return (lambda x: x) if weight is None else self.operators.norm(weight, eps or self.eps)
 
     def stream_norm(self, name: str, streams: int) -> StreamNorm:
-        return StreamNorm(self.take(name).view(streams, -1), self._eps)
+        return StreamNorm(self.take(name).view(streams, -1), self.eps)
 
     def linear(self, name: str) -> Linear:
-        return self.operators.linear(self.take(name), self._take_optional(f"{name}.bias"))
+        """Return a linear layer. A fused one takes a product for each run of its parts that have one format."""
+        bias = self.take_bias(name)
+        if self._has(name):
+            return self.operators.linear(self.take_matrix(name), bias)
+        parts = [self.take_matrix(part) for part in FUSED_MODULES[name] if self._has(part)]
+        runs = [Matrix.concatenate(list(run)) for _, run in groupby(parts, key=lambda part: part.layout)]
+        if len(runs) == 1:
+            return self.operators.linear(runs[0], bias)
+        return ConcatenatedLinear([self.operators.linear(run) for run in runs], bias)
 
-    def stack(self, name: str, count: int) -> StackedExpertMatrix:
-        """Return one matrix of each of `count` experts, with their scales and biases."""
-        scales, bias = (self._take_optional(f"{name}.{part}") for part in ("scales", "bias"))
-        scales_and_bias = (None if rows is None else rows.view(count, -1, *rows.shape[1:]) for rows in (scales, bias))
-        matrices = self.take(name)
-        return StackedExpertMatrix(matrices.reshape(count, -1, matrices.shape[1]), *scales_and_bias)
+    def _has(self, name: str) -> bool:
+        return f"{self._prefix}{name}.weight" in self._tensors
 
     def _take_optional(self, name: str) -> Tensor | None:
-        return self._tensors.pop(self._prefix + name, None)
+        tensor = self._tensors.pop(self._prefix + name, None)
+        assert not isinstance(tensor, Matrix), name
+        return tensor

@@ -1,24 +1,27 @@
 """The linear layer of the torch engine, which picks the fastest matmul for its device and dtype.
 
 In fp32 on a CPU that is dspark's C kernel (`fp32_products.py`). It takes little longer for six tokens than for one,
-which makes verifying drafts cheap. bf16, GPUs and installations without the C kernels use `F.linear`.
+which makes verifying drafts cheap. bf16, GPUs and installations without the C kernels use `F.linear`. A quantised
+matrix is decoded for every product, which is slow.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
 import torch
 from torch import Tensor
 from torch.nn import functional as F
 
 from dspark.models.engines.on_torch import activations, fp32_products
+from dspark.models.engines.on_torch.kept_formats import MatrixFormat
+from dspark.models.engines.on_torch.matrix import Matrix
 
 
 class Linear:
     """``y = x @ weight.T + bias`` for x [..., in] and weight [out, in]. It may keep a repacked copy of `weight`."""
 
-    def __init__(self, weight: Tensor, bias: Tensor | None = None) -> None:
+    def __init__(self, weight: Tensor | Matrix, bias: Tensor | None = None) -> None:
         self.out_features, self.in_features = weight.shape
-        self._matmul = _choose_matmul(weight)
+        self._matmul = _choose_matmul(weight if isinstance(weight, Matrix) else Matrix(weight))
         self._bias = bias
 
     def __call__(self, x: Tensor, residual: Tensor | None = None) -> Tensor:
@@ -32,7 +35,20 @@ class Linear:
         return activations.activate(gate, gelu) * up
 
 
-def _choose_matmul(weight: Tensor) -> Callable[[Tensor], Tensor]:
+class ConcatenatedLinear(Linear):
+    """A linear layer whose outputs are those of several others, side by side."""
+
+    def __init__(self, parts: Sequence[Linear], bias: Tensor | None) -> None:
+        self.out_features = sum(part.out_features for part in parts)
+        self.in_features = parts[0].in_features
+        self._matmul = lambda x: torch.cat([part(x) for part in parts], dim=-1)
+        self._bias = bias
+
+
+def _choose_matmul(matrix: Matrix) -> Callable[[Tensor], Tensor]:
+    if matrix.format is not MatrixFormat.FLOATS:
+        return lambda x: Linear(matrix.decode(x.dtype))(x)
+    weight = matrix.codes
     if weight.device.type == "cpu" and weight.dtype is torch.float32 and fp32_products.is_available():
         return fp32_products.PanelWeight(weight)
     weight = weight.contiguous()

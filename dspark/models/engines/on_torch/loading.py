@@ -1,7 +1,7 @@
 """Reads weights from safetensors or GGUF files into torch tensors, and builds a target's network from them.
 
 A `StoredTensor` is a tensor that is still in its file, and may be quantised. It is dequantised here, one tensor at a
-time, to bound the host's memory. Only MoE experts in MXFP4 can stay quantised.
+time, to bound the host's memory. `kept_formats` says which matrices stay quantised.
 """
 
 from collections.abc import Iterator, Mapping
@@ -13,9 +13,10 @@ from torch import Tensor
 
 from dspark.models.config import ModelConfigError
 from dspark.models.engines.on_torch.decoder import TargetModel
-from dspark.models.engines.on_torch.fp4_experts import stays_quantized
+from dspark.models.engines.on_torch.kept_formats import MatrixFormat, choose_format
+from dspark.models.engines.on_torch.matrix import Matrix
 from dspark.models.engines.on_torch.operators import PLAIN_TORCH, Operators
-from dspark.models.engines.on_torch.placing import prepare_device
+from dspark.models.engines.on_torch.placing import find_fused_name, prepare_device
 from dspark.models.engines.on_torch.support import check_unrotated
 from dspark.models.engines.shares import RankShare
 from dspark.models.files import hadamard
@@ -37,33 +38,47 @@ def as_tensor(stored: StoredTensor) -> Tensor:
     return torch.from_numpy(hadamard.as_unrotated_floats(stored, np.float32))
 
 
-def read_weights(
-    source: TargetSource,
-    only: frozenset[str] | None = None,
-    *,
-    keep_codes: bool = False,
-    share: RankShare | None = None,
-) -> Iterator[tuple[str, Tensor]]:
-    """Yield the source's weights, or those named in `only`, as torch tensors.
-
-    Where a GGUF has interleaved the rows of q and k for RoPE, they get Hugging Face's order again. With `keep_codes`,
-    experts in MXFP4 stay as bytes, as `joined_weights` takes them. With a tensor-parallel `share`, each tensor is cut
-    before it is converted, so that a rank never needs memory for the whole tensor.
-    """
+def read_weights(source: TargetSource, only: frozenset[str] | None = None) -> Iterator[tuple[str, Tensor]]:
+    """Yield the source's weights, or those named in `only`, as floats."""
     check_unrotated(source)
     if only is None:
-        check_target(source.config, dict(source.stored()))  # before rows are reordered or cut
-    for name, unsharded in source.stored(only):
-        stored = share.stored(name, unsharded) if share else unsharded
-        if keep_codes and stays_quantized(name, stored):
-            # An MXFP4 block of 32 weights has 17 bytes.
-            yield name, torch.from_numpy(stored.data.copy()).view(stored.shape[0], -1, 17)
-            continue
-        tensor = as_tensor(stored)
-        if stored.paired and name.endswith(("q_proj.weight", "k_proj.weight", "q_norm.weight", "k_norm.weight")):
-            pairs = tensor.view(-1, source.config.head_dim // 2, 2, *tensor.shape[1:])
-            tensor = pairs.transpose(1, 2).reshape(stored.shape)
-        yield name, tensor
+        check_target(source.config, dict(source.stored()))  # before rows are reordered
+    for name, stored in source.stored(only):
+        yield name, _as_decoder_tensor(source, name, stored)
+
+
+def read_target_weights(
+    source: TargetSource, share: RankShare | None = None, *, keeps_all: bool = False
+) -> Iterator[tuple[str, Tensor | Matrix]]:
+    """Yield all weights as `joined_weights` takes them. `keeps_all` keeps every format of `kept_formats` quantised.
+
+    With a tensor-parallel `share`, each tensor is cut before it is converted, so that a rank never needs memory for the
+    whole tensor.
+    """
+    check_unrotated(source)
+    tensors = dict(source.stored_with_fp8() if keeps_all else source.stored())
+    check_target(source.config, tensors)  # before rows are reordered or cut
+    fused_with_coded = {
+        find_fused_name(name)
+        for name, stored in tensors.items()
+        if choose_format(name, stored, keeps_all=keeps_all) is not MatrixFormat.FLOATS
+    } - {None}
+    for name in list(tensors):
+        stored = share.stored(name, tensors.pop(name)) if share else tensors.pop(name)
+        if (matrix_format := choose_format(name, stored, keeps_all=keeps_all)) is not MatrixFormat.FLOATS:
+            yield name, Matrix.from_stored(stored, matrix_format)
+        else:
+            tensor = _as_decoder_tensor(source, name, stored)
+            yield name, Matrix(tensor) if find_fused_name(name) in fused_with_coded else tensor
+
+
+def _as_decoder_tensor(source: TargetSource, name: str, stored: StoredTensor) -> Tensor:
+    """Return floats. Where a GGUF has interleaved the rows of q and k for RoPE, they get Hugging Face's order again."""
+    tensor = as_tensor(stored)
+    if stored.paired and name.endswith(("q_proj.weight", "k_proj.weight", "q_norm.weight", "k_norm.weight")):
+        pairs = tensor.view(-1, source.config.head_dim // 2, 2, *tensor.shape[1:])
+        return pairs.transpose(1, 2).reshape(stored.shape)
+    return tensor
 
 
 def load_tensors(
@@ -99,7 +114,7 @@ def load_target(
 ) -> TargetModel:
     """Read every weight and build the network. This takes seconds, so do not call it on the event loop."""
     config = share.sizes(source.config) if share else source.config
-    weights = read_weights(source, keep_codes=True, share=share)
+    weights = read_target_weights(source, share, keeps_all=operators.takes_all_formats)
     table = source.ngram_table() if config.ngrams else None
     return TargetModel(
         config,

@@ -1,4 +1,4 @@
-"""The operators on which the torch decoder is written: products, norms, and attention with the steps before it.
+"""The operators on which the torch decoder is written: products, norms, attention, experts and the delta rule.
 
 `Operators` computes them in plain torch, and is the reference. The engine `cuda` substitutes Triton kernels, so each
 family's network is written once.
@@ -12,8 +12,12 @@ from torch import Tensor
 from torch.nn import functional as F
 
 from dspark.models.engines.on_torch.attention import Attention
+from dspark.models.engines.on_torch.delta_mixer import DeltaMixer, DeltaWeights
 from dspark.models.engines.on_torch.linear import Linear
+from dspark.models.engines.on_torch.matrix import Matrix
 from dspark.models.engines.on_torch.rotation import rotate
+from dspark.models.engines.on_torch.routed_experts import ExpertWeights, RoutedExperts, build_routed_sum
+from dspark.models.engines.shares import NetworkRanks
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,12 +65,24 @@ class HeadTransform:
 class Operators:
     """The operators in plain torch."""
 
-    def linear(self, weight: Tensor, bias: Tensor | None = None) -> Linear:
+    takes_all_formats = False
+    """Whether matrices may be in any `MatrixFormat`. Otherwise only experts may be quantised, in MXFP4."""
+
+    def linear(self, weight: Matrix, bias: Tensor | None = None) -> Linear:
         return Linear(weight, bias)
 
-    def lm_head(self, weight: Tensor) -> Linear:
+    def lm_head(self, weight: Matrix) -> Linear:
         """Return the product that gives logits. Its result may have more precision than its input."""
         return Linear(weight)
+
+    def routed_experts(
+        self, weights: ExpertWeights, dtype: torch.dtype, ranks: NetworkRanks | None
+    ) -> Callable[[Tensor, Tensor], Tensor]:
+        """Return a function that computes what `RoutedExperts` does."""
+        return RoutedExperts(weights, build_routed_sum(weights, dtype), ranks)
+
+    def delta_mixer(self, weights: DeltaWeights) -> DeltaMixer:
+        return DeltaMixer(weights)
 
     def norm(self, weight: Tensor | None, eps: float) -> Norm:
         return Norm(weight, eps)

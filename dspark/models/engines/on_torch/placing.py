@@ -9,10 +9,10 @@ import torch
 from torch import Tensor
 
 from dspark.models.config import DecoderConfig
-from dspark.models.engines.on_torch.fp4_experts import split_codes_and_scales
+from dspark.models.engines.on_torch.matrix import Matrix
 from dspark.models.shapes import check_target, target_shapes
 
-_FUSED_MODULES = {
+FUSED_MODULES = {
     "self_attn.qkv_proj": ("self_attn.q_proj", "self_attn.k_proj", "self_attn.v_proj"),
     "mlp.gate_up_proj": ("mlp.gate_proj", "mlp.up_proj"),
     "linear_attn.in_proj": tuple(f"linear_attn.in_proj_{part}" for part in ("qkv", "b", "a", "z")),
@@ -36,37 +36,44 @@ def prepare_device(device: torch.device | str) -> None:
         torch.backends.cuda.enable_cudnn_sdp(False)
 
 
-def joined_weights(
-    config: DecoderConfig, tensors: Iterable[tuple[str, Tensor]], device: torch.device, dtype: torch.dtype
-) -> dict[str, Tensor]:
-    """Place a target's weights, and join the matrices that read the same input, such as q, k and v into `qkv_proj`.
+def find_fused_name(name: str) -> str | None:
+    """Return the name of the fused tensor that a tensor is a part of, or None."""
+    module = _module_of(name)
+    return next((name.replace(module, fused) for fused, parts in FUSED_MODULES.items() if module in parts), None)
 
-    A uint8 tensor [rows, blocks, 17] is MXFP4, with 32 weights in a block. It is split into its codes and a `.scales`
-    tensor. Raises ModelConfigError as `check_target` does.
+
+def joined_weights(
+    config: DecoderConfig, tensors: Iterable[tuple[str, Tensor | Matrix]], device: torch.device, dtype: torch.dtype
+) -> dict[str, Tensor | Matrix]:
+    """Place a target's weights, and join the tensors that read the same input, such as q, k and v into `qkv_proj`.
+
+    A `Matrix` keeps its own name, since its neighbours may have another format. `LayerWeights.linear` joins those.
+    Raises ModelConfigError as `check_target` does.
     """
     prepare_device(device)
     shapes = target_shapes(config)
-    placed = {}
+    placed: dict[str, Tensor | Matrix] = {}
+    fused: dict[str, Tensor] = {}
     meta_tensors = {}
     for name, tensor in tensors:
-        is_mxfp4 = tensor.dtype is torch.uint8
-        weight_shape = (len(tensor), 32 * tensor.shape[1]) if is_mxfp4 else tensor.shape
-        meta_tensors[name] = torch.empty(weight_shape, device="meta")
-        if shapes.get(name) != meta_tensors[name].shape:  # a redundant tensor, or one that `check_target` refuses below
+        meta_tensors[name] = torch.empty(tensor.shape, device="meta")
+        if shapes.get(name) != tensor.shape:  # a redundant tensor, or one that `check_target` refuses below
             continue
-        if is_mxfp4:
-            parts = (torch.from_numpy(part).to(device) for part in split_codes_and_scales(tensor.numpy()))
-            placed[name], placed[name.replace(".weight", ".scales")] = parts
-            continue
-        module = ".".join(name.split(".")[-3:-1])  # such as "self_attn.q_proj"
-        fused_module = next((fused for fused, members in _FUSED_MODULES.items() if module in members), None)
-        if fused_module is None:
+        module = _module_of(name)
+        if isinstance(tensor, Matrix):
+            placed[name] = tensor.to(device, dtype)
+        elif (fused_name := find_fused_name(name)) is None:
             placed[name] = tensor.to(device=device, dtype=torch.float32 if module in _FP32_MODULES else dtype)
-            continue
-        part_row_counts = [shapes.get(name.replace(module, part), (0,))[0] for part in _FUSED_MODULES[fused_module]]
-        if (fused_name := name.replace(module, fused_module)) not in placed:
-            placed[fused_name] = torch.empty(sum(part_row_counts), *tensor.shape[1:], device=device, dtype=dtype)
-        part_index = _FUSED_MODULES[fused_module].index(module)
-        torch.split(placed[fused_name], part_row_counts)[part_index].copy_(tensor.detach())
+        else:
+            parts = FUSED_MODULES[_module_of(fused_name)]
+            part_row_counts = [shapes.get(name.replace(module, part), (0,))[0] for part in parts]
+            if fused_name not in fused:
+                fused[fused_name] = torch.empty(sum(part_row_counts), *tensor.shape[1:], device=device, dtype=dtype)
+            torch.split(fused[fused_name], part_row_counts)[parts.index(module)].copy_(tensor.detach())
     check_target(config, meta_tensors)
-    return placed
+    return placed | fused
+
+
+def _module_of(name: str) -> str:
+    """Return a tensor's module within its layer, such as "self_attn.q_proj"."""
+    return ".".join(name.split(".")[-3:-1])

@@ -8,7 +8,7 @@ A CPU runs one stretch at a time. It runs tokens that could be drafts one by one
 what was drafted. A GPU runs all short stretches as one padded batch, without synchronising with the host.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from itertools import pairwise
 
 import numpy as np
@@ -16,13 +16,10 @@ import torch
 from torch import Tensor
 
 from dspark.models.config import MAX_REPLAY_TOKENS
+from dspark.models.engines.on_torch.delta_mixer import Convolve
 from dspark.models.engines.on_torch.delta_rule import CHUNK, DeltaRuleRows, chunked, stepwise
 from dspark.models.engines.on_torch.ragged_attention import STEPWISE_ROWS
 from dspark.models.engines.on_torch.recurrent_cache import RecurrentCache, RecurrentSegmentWork
-from dspark.models.segments import Segment
-
-Convolve = Callable[[Tensor], DeltaRuleRows]
-"""A layer's convolution, whose input is [sequences, convolution - 1 + tokens, width]."""
 
 
 class _PaddedBatch:
@@ -113,19 +110,16 @@ def _run_on_cpu(states: Tensor, rows: DeltaRuleRows, stretch: RecurrentSegmentWo
 
 
 class Recurrence:
-    """The recurrent part of one pass. The constructor raises ValueError as `RecurrentCache.begin` does.
+    """The `RecurrentPass` over the `stretches` that `RecurrentCache.begin` has planned.
 
-    Upload `tables` to the device, give them to `place`, call this object in each recurrent layer, and then call
-    `finish`.
+    Upload `tables` to the device, give them to `place`, and then call this object in each recurrent layer.
     """
 
-    def __init__(self, cache: RecurrentCache, segments: Sequence[Segment]) -> None:
+    def __init__(self, cache: RecurrentCache, stretches: Sequence[RecurrentSegmentWork]) -> None:
         self._cache = cache
-        self._segments = segments
-        self._stretches = cache.begin(segments)
         max_batched_tokens = CHUNK if cache.states.device.type != "cpu" else 0
-        short_stretches = [work for work in self._stretches if work.end - work.state_position <= max_batched_tokens]
-        long_stretches = [work for work in self._stretches if work.end - work.state_position > max_batched_tokens]
+        short_stretches = [work for work in stretches if work.end - work.state_position <= max_batched_tokens]
+        long_stretches = [work for work in stretches if work.end - work.state_position > max_batched_tokens]
         self._batches = [_PaddedBatch(cache, short_stretches)] if short_stretches else []
         self._batches += [_PaddedBatch(cache, [stretch]) for stretch in long_stretches]
         self.tables = [table for batch in self._batches for table in batch.tables]
@@ -137,11 +131,7 @@ class Recurrence:
             batch.place([next(remaining_tables) for _ in batch.tables], new_indices)
 
     def __call__(self, layer: int, inputs: Tensor, convolve: Convolve) -> Tensor:
-        """Map `inputs` [tokens, width] to [tokens, value_heads, value_dim]. `layer` counts only recurrent layers."""
-        outputs = inputs.new_empty(len(inputs), self._cache.net.value_heads, self._cache.net.value_dim)
+        outputs = inputs.new_zeros(len(inputs), self._cache.net.value_heads, self._cache.net.value_dim)
         for batch in self._batches:
             batch.run(layer, inputs, convolve, outputs)
         return outputs
-
-    def finish(self) -> None:
-        self._cache.finish(self._segments, self._stretches)

@@ -15,6 +15,7 @@ from torch import Tensor
 
 from dspark.models.engines.on_cuda import attention_plan
 from dspark.models.engines.on_cuda.kernels.launch import launch
+from dspark.models.engines.on_cuda.paged_batch import DevicePlan
 from dspark.models.engines.on_cuda.sizes import PAGE_TOKENS
 
 _SPAN_TOKENS = tl.constexpr(attention_plan.SPAN_TOKENS)
@@ -22,6 +23,7 @@ _ITEM_WORDS = tl.constexpr(attention_plan.ITEM_WORDS)
 _PART_EXTRA_WORDS = tl.constexpr(attention_plan.PART_EXTRA_WORDS)
 _NO_SCORE = tl.constexpr(-1e30)
 """The largest score of a query that has seen no key. With minus infinity, differences of scores would be NaN."""
+_LOG2_E = tl.constexpr(math.log2(math.e))
 _MERGED_HEADS = tl.constexpr(4)
 
 
@@ -35,6 +37,15 @@ def _merge(peak, mass, total, span_peak, span_mass, span_total):
     return new_peak, new_mass, tl.fma(span_total, span_scale[:, None], total * old_scale[:, None])
 
 
+@triton.jit
+def _normalize(peak, mass, total, sinks, heads, is_head):
+    """Return the result of a finished softmax. A head's *sink* is one more score, which belongs to no value."""
+    if sinks is not None:
+        sink_scores = tl.load(sinks + heads, is_head, 0.0) * _LOG2_E
+        peak, mass, total = _merge(peak, mass, total, sink_scores, tl.full(peak.shape, 1.0, tl.float32), total * 0.0)
+    return total / mass[:, None]
+
+
 @triton.jit(do_not_specialize=["pages_per_slot"])
 def _attend(
     queries,
@@ -45,6 +56,7 @@ def _attend(
     last_keys,
     items,
     parts,
+    sinks,
     out,
     score_scale,
     pages_per_slot,
@@ -109,7 +121,8 @@ def _attend(
             peak, mass, total = _merge(peak, mass, total, span_peak, span_mass, span_total)
 
         if first_part < 0:
-            tl.store(out + row_offsets, (total / mass[:, None]).to(out.dtype.element_ty), is_row[:, None] & is_dim)
+            attended = _normalize(peak, mass, total, sinks, heads, is_row)
+            tl.store(out + row_offsets, attended.to(out.dtype.element_ty), is_row[:, None] & is_dim)
         else:
             part_rows = (first_part + tile_tokens * tl.load(item + 5)) * (KV_HEADS * GROUP) + heads
             part = parts + part_rows * (HEAD_DIM + _PART_EXTRA_WORDS)
@@ -120,11 +133,11 @@ def _attend(
 
 @triton.jit
 def _merge_parts(
-    parts, first_parts, part_counts, out, HEADS: tl.constexpr, HEAD_DIM: tl.constexpr, PADDED_DIM: tl.constexpr
+    parts, first_parts, part_counts, sinks, out, HEADS: tl.constexpr, HEAD_DIM: tl.constexpr, PADDED_DIM: tl.constexpr
 ):
     token = tl.program_id(0)
     part_count = tl.load(part_counts + token).to(tl.int32)
-    if part_count > 0:
+    if part_count != 0:
         first_part = tl.load(first_parts + token).to(tl.int32)
         heads = tl.program_id(1) * _MERGED_HEADS + tl.arange(0, _MERGED_HEADS)
         dims = tl.arange(0, PADDED_DIM)[None, :]
@@ -140,7 +153,9 @@ def _merge_parts(
             span_total = tl.load(part[:, None] + dims, is_element, 0.0)
             peak, mass, total = _merge(peak, mass, total, span_peak, span_mass, span_total)
         offsets = (token.to(tl.int64) * HEADS + heads)[:, None] * HEAD_DIM + dims
-        tl.store(out + offsets, (total / mass[:, None]).to(out.dtype.element_ty), is_element)
+        # Padding has a negative count. With zeros, all its tokens go to the same few experts.
+        attended = _normalize(peak, tl.where(part_count < 0, 1.0, mass), total, sinks, heads, is_head)
+        tl.store(out + offsets, attended.to(out.dtype.element_ty), is_element)
 
 
 @torch.overrides.wrap_torch_function(lambda queries, *others: (queries,))
@@ -151,12 +166,14 @@ def attend(
     slots: Tensor,
     key_range: tuple[Tensor, Tensor],
     scale: float,
-    work: tuple[Tensor, Tensor, Tensor, Tensor],
+    sinks: Tensor | None,
+    plan: DevicePlan,
+    parts: Tensor,
 ) -> Tensor:
-    """Launch both kernels. `PagedOperators.attend_to_pages` describes the arguments, which are all contiguous."""
+    """Launch both kernels. `PagedOperators.attend_to_pages` describes the arguments, and `parts` is scratch memory."""
     token_count, heads, head_dim = queries.shape
     kv_heads = pages.shape[2]
-    items, first_parts, part_counts, parts = work
+    items, first_parts, part_counts = plan
     out = queries.new_empty((token_count, heads * head_dim))
     sizes = {"HEAD_DIM": head_dim, "PADDED_DIM": max(16, triton.next_power_of_2(head_dim))}
     tile_rows = attention_plan.count_tile_rows(head_dim)
@@ -172,17 +189,18 @@ def attend(
         *key_range,
         items,
         parts,
+        sinks,
         out,
-        scale * math.log2(math.e),
+        scale * _LOG2_E.value,
         block_tables.shape[1],
         KV_HEADS=kv_heads,
         GROUP=heads // kv_heads,
         TILE=tile_rows,
         PAGE_TOKENS=PAGE_TOKENS,
         **sizes,
-        num_warps=4,
-        num_stages=3,
+        num_warps=4 if head_dim <= 256 else 8,
+        num_stages=3 if head_dim <= 256 else 2,
     )
     grid = (token_count, triton.cdiv(heads, _MERGED_HEADS.value))
-    launch(_merge_parts, grid, parts, first_parts, part_counts, out, HEADS=heads, **sizes, num_warps=4)
+    launch(_merge_parts, grid, parts, first_parts, part_counts, sinks, out, HEADS=heads, **sizes, num_warps=4)
     return out

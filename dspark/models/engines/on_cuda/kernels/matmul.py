@@ -13,7 +13,10 @@ import triton.language as tl
 from torch import Tensor
 
 from dspark.models.engines.on_cuda.kernels.launch import launch
+from dspark.models.engines.on_cuda.kernels.weights import finish_sums, load_weights
 from dspark.models.engines.on_torch.activations import GELU_CUBIC, GELU_SLOPE
+from dspark.models.engines.on_torch.kept_formats import MatrixFormat
+from dspark.models.engines.on_torch.matrix import Matrix
 
 _GELU_SLOPE = tl.constexpr(GELU_SLOPE)
 _GELU_CUBIC = tl.constexpr(GELU_CUBIC)
@@ -55,6 +58,16 @@ SMALL_TILES = (
     Tile(16, 32, 256, warps=2, stages=3, is_transposed=True),
 )
 """The tiles for all other GPUs, which may have only 99 KiB of shared memory for a program. They are not tuned."""
+QUANTIZED_TILES = (
+    Tile(128, 64, 64, warps=4, stages=3, is_transposed=True),
+    Tile(64, 64, 128, warps=4, stages=3, is_transposed=True),
+    Tile(16, 64, 128, warps=4, stages=4, is_transposed=True),
+)
+"""The tiles for quantised weights, on every GPU. They are not tuned.
+
+Triton may reorder the input features of a decoded operand, by its side and by the matrix instruction. These tiles agree
+in both, so that they add in one order.
+"""
 
 
 class Tiling(NamedTuple):
@@ -64,8 +77,10 @@ class Tiling(NamedTuple):
     multiprocessors: int
 
     @classmethod
-    def for_gpu(cls, device: torch.device) -> Tiling:
+    def for_gpu(cls, device: torch.device, matrix_format: MatrixFormat = MatrixFormat.FLOATS) -> Tiling:
         gpu = torch.cuda.get_device_properties(device)
+        if matrix_format is not MatrixFormat.FLOATS:
+            return cls(QUANTIZED_TILES, gpu.multi_processor_count)
         return cls(HOPPER_TILES if gpu.major == 9 else SMALL_TILES, gpu.multi_processor_count)
 
     def choose(self, row_count: int, column_count: int) -> Tile:
@@ -81,13 +96,16 @@ class Tiling(NamedTuple):
 @triton.jit(do_not_specialize=["row_count"])
 def _multiply(
     x,
-    weight,
+    codes,
+    scales,
+    factors,
     bias,
     residual,
     y,
     row_count,
     out_features,
     in_features,
+    FORMAT: tl.constexpr,
     ROWS: tl.constexpr,
     COLUMNS: tl.constexpr,
     FEATURES: tl.constexpr,
@@ -110,21 +128,14 @@ def _multiply(
     features = tl.arange(0, FEATURES)
     is_row = rows[:, None] < row_count
     x_tile = x + rows[:, None].to(tl.int64) * in_features + features[None, :]
-    weight_tile = weight + weight_rows[:, None].to(tl.int64) * in_features + features[None, :]
     sums = tl.zeros((COLUMNS, ROWS) if IS_TRANSPOSED else (ROWS, COLUMNS), tl.float32)
     for start in range(0, in_features, FEATURES):
-        if HAS_WHOLE_STEPS:
-            inputs = tl.load(x_tile + start, is_row, 0.0)
-            weights = tl.load(weight_tile + start)
-        else:
-            is_feature = features[None, :] < in_features - start
-            inputs = tl.load(x_tile + start, is_row & is_feature, 0.0)
-            weights = tl.load(weight_tile + start, is_feature, 0.0)
+        is_input = is_row if HAS_WHOLE_STEPS else is_row & (features[None, :] < in_features - start)
+        inputs = tl.load(x_tile + start, is_input, 0.0)
+        weights = load_weights(codes, scales, weight_rows, start, in_features, FORMAT, FEATURES, HAS_WHOLE_STEPS)
         sums = tl.dot(weights, tl.trans(inputs), sums) if IS_TRANSPOSED else tl.dot(inputs, tl.trans(weights), sums)
-    total = tl.trans(sums) if IS_TRANSPOSED else sums
+    total = finish_sums(tl.trans(sums) if IS_TRANSPOSED else sums, factors, bias, weight_rows)
 
-    if bias is not None:
-        total += tl.load(bias + weight_rows)[None, :].to(tl.float32)
     if GATE is not None:
         gate, up = tl.split(tl.reshape(total, (ROWS, OUTPUTS, 2)))
         gate_logit = gate * (_GELU_SLOPE + _GELU_CUBIC * gate * gate) if GATE == "gelu" else gate
@@ -142,7 +153,7 @@ def _multiply(
 @torch.overrides.wrap_torch_function(lambda x, *others: (x,))
 def multiply(
     x: Tensor,
-    weight: Tensor,
+    weight: Matrix,
     bias: Tensor | None,
     residual: Tensor | None,
     gate: str | None,
@@ -155,20 +166,24 @@ def multiply(
     """
     rows, columns, features, warps, stages, is_transposed, _ = tile
     row_count, in_features = x.shape
-    out_features = len(weight) if gate is None else len(weight) // 2
+    weight_rows = len(weight.codes)
+    out_features = weight_rows if gate is None else weight_rows // 2
     y = x.new_empty((row_count, out_features), dtype=dtype)
-    grid = (math.ceil(row_count / rows) * math.ceil(len(weight) / columns),)
+    grid = (math.ceil(row_count / rows) * math.ceil(weight_rows / columns),)
     launch(
         _multiply,
         grid,
         x,
-        weight,
+        weight.codes,
+        weight.scales,
+        weight.factors,
         bias,
         residual,
         y,
         row_count,
         out_features,
         in_features,
+        FORMAT=weight.format.value,
         ROWS=rows,
         COLUMNS=columns,
         FEATURES=features,

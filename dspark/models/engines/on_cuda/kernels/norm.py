@@ -22,10 +22,11 @@ def _rms_norm(x, weight, y, eps, WIDTH: tl.constexpr, PADDED_WIDTH: tl.constexpr
 
 @torch.overrides.wrap_torch_function(lambda x, *others: (x,))
 def rms_norm(x: Tensor, weight: Tensor | None, eps: float) -> Tensor:
-    """Return the RMS norm of each row of the contiguous `x` [tokens, width]."""
-    token_count, width = x.shape
+    """Return the RMS norm of the last dimension of the contiguous `x`."""
+    width = x.shape[-1]
+    row_count = x.numel() // width
     y = torch.empty_like(x)
     padded_width = triton.next_power_of_2(width)
     warps = 8 if padded_width >= 2048 else 4
-    launch(_rms_norm, (token_count,), x, weight, y, eps, WIDTH=width, PADDED_WIDTH=padded_width, num_warps=warps)
+    launch(_rms_norm, (row_count,), x, weight, y, eps, WIDTH=width, PADDED_WIDTH=padded_width, num_warps=warps)
     return y

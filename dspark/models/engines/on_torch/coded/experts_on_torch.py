@@ -84,7 +84,7 @@ class OneByOne:
         self._gating = gating
 
     def __call__(self, x: Tensor, chosen: Tensor, weights: Tensor) -> Tensor:
-        total = torch.zeros(x.shape)
+        total = torch.zeros(x.shape, device=x.device)
         for expert_id in sorted(set(chosen.flatten().tolist()).intersection(self._expert_ids)):
             rows, top_k_indices = torch.where(chosen == expert_id)
             inputs = x[rows]

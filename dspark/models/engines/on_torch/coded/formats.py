@@ -32,11 +32,15 @@ def decode_fp8(weight: np.ndarray | Tensor, scale: np.ndarray | Tensor, tile: in
 def decode_fp4(weight: np.ndarray | Tensor, scale: np.ndarray | Tensor) -> Tensor:
     """Return fp32 [..., out, in], from codes [..., out, in / 2] and scales [..., out, in / 32]."""
     check_fp4(weight, scale)
-    code_pairs = as_tensor(weight)
+    values = decode_e2m1(as_tensor(weight))
+    return values.reshape(*scale.shape, FP4_BLOCK).mul_(_decode_scales(as_tensor(scale))[..., None]).flatten(-2)
+
+
+def decode_e2m1(code_pairs: Tensor) -> Tensor:
+    """Return the unscaled values [..., in] in fp32, from FP4 codes [..., in / 2]."""
     codes = torch.stack((code_pairs & 15, code_pairs >> 4), -1).to(torch.int16)
     # Move the sign (bit 3) and the exponent and mantissa (bits 0 to 2) into an fp16, which is 2^-14 times the value.
-    values = ((codes & 7) << 9 | (codes & 8) << 12).view(torch.float16).float().mul_(2.0**14)
-    return values.reshape(*scale.shape, FP4_BLOCK).mul_(_decode_scales(as_tensor(scale))[..., None]).flatten(-2)
+    return ((codes & 7) << 9 | (codes & 8) << 12).view(torch.float16).float().mul_(2.0**14).flatten(-2)
 
 
 def decode_bf16(bits: np.ndarray) -> Tensor:

@@ -3,11 +3,18 @@
 import pytest
 import torch
 
+from dspark.models import families
+from dspark.models.config import MoeConfig
 from dspark.models.engines.on_cuda import attention_plan, trial
 from dspark.models.engines.on_cuda.target import PagedTarget
+from dspark.models.engines.on_torch.coded.experts_on_torch import Gating
+from dspark.models.engines.on_torch.kept_formats import MatrixFormat
+from dspark.models.engines.on_torch.routed_experts import ExpertProjection, ExpertWeights
 from dspark.models.segments import Segment
+from dspark.random_models.tiny_pair import write_target
 from dspark.targets.source import open_target
-from tests.dspark.models.family_cases import CASES, Case, random_model
+from tests.dspark.models.family_cases import CASES, FROM_KEYS, GEMMA4, Case, published_config, random_model
+from tests.dspark.models.quantized_checkpoints import quantize
 
 pytestmark = [pytest.mark.system, pytest.mark.gpu]
 
@@ -15,23 +22,32 @@ DENSE_FAMILIES = [
     *("llama3", "llama-yarn", "mistral-window", "qwen2", "qwen3-yarn", "smollm3", "gemma3", "phi3-longrope"),
     *("granite", "granite-unrotated", "muse-glimmer"),
 ]
+OTHER_FAMILIES = [
+    *("granite-experts", "granite-shared", "qwen2-experts", "qwen3-experts", "gpt-oss"),
+    *("qwen3.5", "qwen3.5-experts", "qwen3.5-yarn", "gemma4-small", "gemma4-unified", "gemma4-experts"),
+]
 ONE_LAYER = {"num_hidden_layers": 1}
 SMOLLM2 = {"hidden_size": 576, "num_attention_heads": 9, "num_key_value_heads": 3, "head_dim": 64}
 ODD_SIZES = {
     "smollm2-sizes": Case("Llama", ONE_LAYER | SMOLLM2 | {"intermediate_size": 200}),
     "head-96": Case("Llama", ONE_LAYER | {"head_dim": 96, "num_attention_heads": 2, "num_key_value_heads": 2}),
     "head-256": Case("Qwen3", ONE_LAYER | {"head_dim": 256, "num_attention_heads": 2, "num_key_value_heads": 1}),
+    "head-512": Case("Gemma4", GEMMA4 | FROM_KEYS | {"global_head_dim": 512}),
 }
 TOKENS = [(37 * n * n + 11) % 288 for n in range(300)]
 
 
-def load(case, folder):
+def load_kernels(folder):
     from dspark.models.engines.on_cuda.triton_operators import TritonOperators
 
+    operators = TritonOperators(torch.device("cuda"))
+    return PagedTarget.load(open_target(str(folder)), device="cuda", max_positions=320, operators=operators)
+
+
+def load(case, folder):
     reference = random_model(case).to(torch.bfloat16).float()
     reference.save_pretrained(folder)
-    operators = TritonOperators(torch.device("cuda"))
-    return reference, PagedTarget.load(open_target(str(folder)), device="cuda", max_positions=320, operators=operators)
+    return reference, load_kernels(folder)
 
 
 def logits_of(model, cache, segments, rows=None):
@@ -39,8 +55,8 @@ def logits_of(model, cache, segments, rows=None):
     return torch.tensor(logits.fetch_rows(range(len(logits.argmax_ids))))
 
 
-@pytest.mark.expensive_except("qwen2", "gemma3", "smollm2-sizes", "head-96")
-@pytest.mark.parametrize("name", [*DENSE_FAMILIES, *ODD_SIZES])
+@pytest.mark.expensive_except("qwen2", "gemma3", "smollm2-sizes", "gpt-oss", "gemma4-small", "qwen3.5-yarn")
+@pytest.mark.parametrize("name", [*DENSE_FAMILIES, *OTHER_FAMILIES, *ODD_SIZES])
 def test_logits_agree_with_transformers(kernel_gpu, tmp_path, name):
     reference, model = load((CASES | ODD_SIZES)[name], tmp_path)
     cache = model.new_cache(2, 80)
@@ -75,6 +91,68 @@ def test_a_token_has_equal_bits_however_it_is_computed(kernel_gpu, tmp_path, mon
     model.restore_kv(cache, saved, 2, start)
     batch = [Segment(1, 0, TOKENS[100:170]), Segment(2, start, TOKENS[start:end]), Segment(0, end, [5])]
     assert torch.equal(logits_of(model, cache, batch, range(70, 74)), wanted)
+
+
+@pytest.mark.expensive_except("qwen3.5-experts")
+@pytest.mark.parametrize("name", ["qwen3.5-experts", "qwen3.5-yarn", "gpt-oss", "gemma4-small", "gemma4-experts"])
+def test_other_families_have_equal_bits_too(kernel_gpu, tmp_path, name):
+    case = CASES[name]
+    if name == "qwen3.5-experts":
+        layers = {"num_hidden_layers": 2, "layer_types": ["linear_attention", "full_attention"]}
+        case = case._replace(fields=case.fields | layers | {"linear_num_value_heads": 2, "linear_num_key_heads": 1})
+    _, model = load(case, tmp_path)
+    cache = model.new_cache(3, 80)
+    for tensor in *cache.networks, *((cache.recurrent.states, cache.recurrent.inputs) if cache.recurrent else ()):
+        tensor.fill_(torch.nan)  # what earlier requests may have left
+    wanted = logits_of(model, cache, [Segment(0, 0, TOKENS[:34])], range(28, 34))
+    assert wanted.isfinite().all()
+
+    logits_of(model, cache, [Segment(1, 0, TOKENS[:2]), Segment(2, 0, TOKENS[5:9])])
+    logits_of(model, cache, [Segment(1, 2, TOKENS[2:28], rollback_floor=28)])
+    wrong_drafts = Segment(1, 28, [*TOKENS[28:31], 7, 7])
+    assert torch.equal(logits_of(model, cache, [Segment(2, 3, [5]), wrong_drafts], [1, 2, 3]), wanted[:3])
+
+    model.copy_kv(cache, 1, 2, 31)
+    if cache.recurrent:
+        model.restore_state(cache, model.save_state(cache, 1, 31), 2)
+    found = logits_of(model, cache, [Segment(2, 31, TOKENS[31:34]), Segment(1, 31, TOKENS[31:32])])
+    assert torch.equal(found, wanted[[3, 4, 5, 3]])
+
+
+@pytest.mark.parametrize("matrix_format", MatrixFormat, ids=lambda each: each.name)
+def test_every_format_is_right_in_products_and_experts(kernel_gpu, matrix_format):
+    device = torch.device("cuda")
+    assert trial._compare_tiles(device, matrix_format) is None
+    assert trial._compare_experts(device, MoeConfig(count=9, active=3, width=32), matrix_format) is None
+
+
+@pytest.mark.expensive
+@pytest.mark.parametrize("kind", ["fp8", "fp8-rows", "fp8-blocks", "nvfp4"])
+def test_a_quantised_checkpoint_agrees_with_its_expanded_weights(kernel_gpu, tmp_path, kind):
+    original = write_target(tmp_path / "bf16", hidden_size=256, intermediate_size=128, num_hidden_layers=2)
+    folders = quantize(original, tmp_path / kind, {r"[qk]_proj|mlp|lm_head": kind, "o_proj": "fp8"})
+    models = map(load_kernels, folders)
+    found, wanted = (logits_of(model, model.new_cache(1, 80), [Segment(0, 0, TOKENS[:5])]) for model in models)
+    assert (found - wanted).norm() < 0.03 * wanted.norm()
+
+
+def test_equal_and_missing_scores_choose_the_lowest_experts(kernel_gpu):
+    from dspark.models.engines.on_cuda.kernels import experts
+
+    device = torch.device("cuda")
+    projections = [ExpertProjection(trial.make_random_matrix(5 * 32, 32, MatrixFormat.FLOATS, device), None)] * 3
+    weights = ExpertWeights(MoeConfig(count=5, active=2, width=32), projections, Gating(), None)
+    scores = [[0, 1, 1, 1, 1], [0, 1, 1, 0, 0], [torch.nan] * 5, [0, 1, 0, 0, 1]]
+    x = torch.ones(4, 32, dtype=torch.bfloat16, device=device)
+    tied, wanted, _, other = experts.run_experts(x, torch.tensor(scores).to(x), weights, 16)
+    assert torch.equal(tied, wanted)
+    assert not torch.equal(tied, other)
+
+
+@pytest.mark.expensive
+@pytest.mark.parametrize("name", ["qwen3.5-experts", "gpt-oss", "gemma4-small", "gemma4-experts"])
+def test_other_families_pass_the_trial(kernel_gpu, name):
+    assert trial.find_kernel_fault("cuda", families.from_hf(published_config(CASES[name]))) is None
 
 
 def test_the_kernels_pass_their_trial_and_wrong_ones_do_not(kernel_gpu, monkeypatch):
