@@ -60,7 +60,8 @@ class InProcessReply:
     """An HTTP status and body, with the request's fields that had no effect."""
 
     status: int
-    body: dict[str, Any]
+    body: Any
+    """A JSON object, except that TEI's form of reranking is answered with a list."""
     ignored_fields: str
     identity: str = ""
     """The text of the `ModelIdentity` of the model that has answered, if the server reports one."""
@@ -154,7 +155,7 @@ class EngineClient:
         (reply,) = replies
         if reply.status != HTTPStatus.OK:
             raise reply.to_exception(path)
-        return reply.body
+        return dict(reply.body)
 
     def close(self) -> None:
         """End the engine's process, with its workers and ranks, and wait for that."""

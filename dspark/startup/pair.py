@@ -19,6 +19,7 @@ from dspark.drafters.on_llama_cpp import kind as on_llama_cpp
 from dspark.drafters.on_llama_cpp.graph import LlamaDrafterType
 from dspark.drafters.on_llama_cpp.kind import GraphSpec
 from dspark.drafters.register import kind_of
+from dspark.hub import ollama_template
 from dspark.images.interface import NoImageEncoder
 from dspark.models.config import ModelConfigError
 from dspark.models.engines.engine import LLAMA, PACKED, ModelEngine
@@ -101,10 +102,17 @@ class ModelPair(Struct, frozen=True):
         speculative = self.speculative.model_copy(update={"method": SUFFIX, "model": None})
         return replace(self, speculative=speculative, drafter=None, drafts_in_round=False)
 
-    def tokenizer(self) -> ChatTokenizer:
-        """Return the target's tokenizer, with the engine's end-of-text ids and any Modelfile's system prompt."""
+    def tokenizer(self, chat_template: str = "") -> ChatTokenizer:
+        """Return the target's tokenizer, with the engine's end-of-text ids and any Modelfile's SYSTEM and TEMPLATE.
+
+        A `chat_template` replaces any other. Raises ModelConfigError.
+        """
+        located = self.target.located
         tokenizer = self.outline.tokenizer().ending_at(self.engine.description.eos_ids)
-        return tokenizer.with_system_prompt(self.target.located.modelfile.system_prompt)
+        tokenizer = tokenizer.with_system_prompt(located.modelfile.system_prompt)
+        if chat_template:
+            return tokenizer.with_template(chat_template)
+        return ollama_template.obey(tokenizer, located.modelfile.template, located.name, located.files.path)
 
     def identify(self) -> ModelIdentity:
         """Return the identity of the target's files, including its image encoder. Raises UserError."""
@@ -214,7 +222,12 @@ def _adapt_to_target(pair: ModelPair, say: Callable[[str], None], *, has_user_wo
     missing_layers = _missing_taps(drafter.config, engine)
     if not missing_layers:
         placed_spec = _place_drafter(drafter.config, engine, pair.local_workers, say)
-        tap_streams = choose_tap_streams(placed_spec, pair.outline, engine, pair.speculative.tap_streams)
+        try:
+            tap_streams = choose_tap_streams(placed_spec, pair.outline, engine, pair.speculative.tap_streams)
+        except ModelConfigError as error:
+            if has_user_workers or pair.is_named or pair.speculative.tap_streams:
+                raise
+            return pair.with_prompt_lookup(str(error), say)
         return replace(pair, drafter=replace(drafter, config=placed_spec, tap_streams=tap_streams))
     missing_description = (
         "the hidden state after the final norm" if FINAL_NORM in missing_layers else f"layers {missing_layers}"

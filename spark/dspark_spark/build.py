@@ -182,7 +182,7 @@ def _open_weightless_parts(pair: ModelPair, settings: SparkSettings, prefix_file
     drafter = pair.drafter if has_workers or pair.drafts_in_round else None
     # Only adaptive depth measures when prompt lookup beats the drafter, so at a fixed depth the drafter always runs.
     lookup = pair.lookup_settings(drafter is not None and options.drafting.copy and settings.engine.adaptive_depth)
-    tokenizer = pair.tokenizer().with_template(options.chat_template) if options.chat_template else pair.tokenizer()
+    tokenizer = pair.tokenizer(options.chat_template)
     answers = _open_answer_memory(pair, settings, lookup)
     prefix_files = None
     if (prefix_folder := settings.model.prefix_cache_dir) is not None:

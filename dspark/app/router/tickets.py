@@ -16,6 +16,7 @@ from starlette.datastructures import Headers
 
 from dspark.app.router.scheduler import RoutingTicket
 from dspark_spark.http.generation import CHOICES_AT_ONCE
+from dspark_spark.http.rerank.request import DOCUMENT_FIELDS, QUERY_FIELDS
 
 SESSION_HEADER = "x-session-id"
 _BYTES_PER_TOKEN = 4
@@ -42,7 +43,9 @@ def read_ticket(headers: Headers, fields: Mapping[str, object], body_bytes: int)
 
 
 def _count_slots(fields: Mapping[str, object]) -> int:
-    scored_texts = fields.get("documents") if "query" in fields else fields.get("questions")
+    scored_texts = fields.get("questions")
+    if any(name in fields for name in ("query", *QUERY_FIELDS)):
+        scored_texts = next(filter(None, map(fields.get, ("texts", *DOCUMENT_FIELDS))), None)
     if isinstance(scored_texts, list | dict):  # reranking and decisions run a prompt for each
         return min(CHOICES_AT_ONCE, max(1, len(scored_texts)))
     prompt = fields.get("prompt")

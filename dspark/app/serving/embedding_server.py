@@ -21,6 +21,7 @@ from dspark.process.output import logs
 from dspark.startup.model_summary import DEFAULT_EMBEDDING_CONTEXT_TOKENS
 from dspark.startup.request import given_or
 from dspark.startup.settings import ModelOptions
+from dspark.targets.identification import identify_files
 from dspark.targets.source import locate
 from dspark_spark.engine.embedding_engine import Embedder, EmbeddingEngine
 from dspark_spark.http.embeddings.routes import build_app
@@ -74,8 +75,10 @@ class EmbeddingServer:
         registry.mark_embedding_server()
         loaded_model.record_for_this_server()
         self._announce(model)
+        # This comes before the load, so that `kept_files.check` notices any overwrite from then on.
+        identity = identify_files(model.source, pooling=model.pooling)
         embedder = _load(model)
-        facts = _collect_facts(model, embedder)
+        facts = _collect_facts(model, embedder) | identity.as_facts()
         name = endpoint.http.served_model_name[0] if endpoint.http.served_model_name else model.source.name
         model.source.close()
         metrics = ServerMetrics(num_speculative_tokens=0)
@@ -118,7 +121,6 @@ class EmbeddingServer:
 
 def _load(model: EmbeddingModel) -> Embedder:
     """Load the weights and run a first pass, so that a model that cannot be computed fails during the start."""
-    model.source.weights_digest()  # before the load, so that `kept_files.check` notices any overwrite from then on
     embed = model.load()
     try:
         (vector,) = embed([TokenSequence(np.zeros(1, np.int32))])
@@ -147,7 +149,6 @@ def _collect_facts(model: EmbeddingModel, embedder: Embedder) -> dict[str, objec
         "kernels": model.kernels,
         "device": ", ".join(gpu.name for gpu in model.gpus) or "cpu",
         "target_identity": model.source.identity(),
-        "weights_digest": model.source.weights_digest(),
         "pooling": model.pooling,
         "dimensions": embedder.dimensions,
         "max_context": model.max_context,

@@ -87,7 +87,7 @@ class ModelGuard:
         """Raise UserError if a new reply is from another model than the earlier replies under its names."""
         if reply.status != HTTPStatus.OK:
             return
-        answering_name = str(reply.body.get("model") or "")
+        answering_name = str(reply.body.get("model") or "") if isinstance(reply.body, dict) else ""
         for name in {line.model, answering_name or line.model}:
             history = self._histories[name]
             if not (history.is_checked or history.is_comparable_with(reply.identity)):

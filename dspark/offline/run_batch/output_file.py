@@ -109,7 +109,8 @@ class OutputFile:
             self._repair_last_line()
 
     def append_reply(self, line: BatchLine, reply: InProcessReply) -> None:
-        response = {"status_code": reply.status, "request_id": reply.body.get("id", line.digest), "body": reply.body}
+        request_id = reply.body.get("id", line.digest) if isinstance(reply.body, dict) else line.digest
+        response = {"status_code": reply.status, "request_id": request_id, "body": reply.body}
         error = None
         if reply.status != HTTPStatus.OK:
             error = {"code": reply.body["error"].get("code") or "request_failed", "message": reply.error_message}

@@ -136,7 +136,7 @@ def _read_reply(status: int, raw: bytes, ignored_fields: str) -> InProcessReply:
     except ValueError:
         body = None
     match body:
-        case dict() if status == HTTPStatus.OK:
+        case dict() | list() if status == HTTPStatus.OK:
             return InProcessReply(status, body, ignored_fields)
         case {"error": {"message": str()}}:
             return InProcessReply(status, body, ignored_fields)

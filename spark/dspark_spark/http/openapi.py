@@ -111,9 +111,7 @@ _ROUTE_SCHEMAS = {
     "/v1/models": _RouteSchema(service.ModelList),
     "/v1/models/{model_id}": _RouteSchema(service.ModelCard),
     "/tokenize": _RouteSchema(service.Tokenized, schema.TokenizeRequest, {"prompt": _QUESTION}, refusals.TOKENIZE),
-    "/detokenize": _RouteSchema(
-        service.Detokenized, schema.DetokenizeRequest, {"tokens": [40, 41]}, refusals.DETOKENIZE
-    ),
+    "/detokenize": _RouteSchema(service.Detokenized, schema.DetokenizeRequest, {"tokens": [40, 41]}),
     "/metrics": _RouteSchema(str),
     "/models/unload": _RouteSchema(dict, UnloadRequest, {"model": "NAME"}),
 }

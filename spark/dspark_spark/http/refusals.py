@@ -146,7 +146,6 @@ INFILL = _list_refused(InfillRequest, _FOREIGN_FIELDS)
 COUNT_TOKENS = {name: neutral for name, neutral in MESSAGES.items() if name != "compaction"}
 """Anthropic's API documents that a count ignores `compaction`."""
 TOKENIZE = {name: neutral for name, neutral in CHAT.items() if name != "prompt"}
-DETOKENIZE: dict[str, Neutral] = {"skip_special_tokens": (True,)}
 
 # The routes for search refuse every field that they do not know. These tables only let harmless values through.
 HARMLESS_IN_EMBEDDINGS: dict[str, Neutral] = {

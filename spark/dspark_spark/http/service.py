@@ -243,9 +243,9 @@ class ServiceRoutes(StatusRoutes):
 
     async def detokenize(self, request: Request) -> Response:
         """The text of token ids."""
-        fields = await read_model(request, DetokenizeRequest, self.settings.max_body_bytes, refusals.DETOKENIZE)
+        fields = await read_model(request, DetokenizeRequest, self.settings.max_body_bytes)
         check_model_name(self.engine, self.settings, fields.model)
-        text = await preparation.run(self._detokenize, fields.tokens)
+        text = await preparation.run(self._detokenize, fields)
         return json_response(Detokenized(text), headers=await ignored_headers(fields))
 
     async def tokenizer_info(self, request: Request) -> Response:
@@ -282,9 +282,11 @@ class ServiceRoutes(StatusRoutes):
     def _describe_formats(self) -> dict[str, object]:
         return {"tool_calls": {"format": self.adapter.call_format.name, "from_template": self.adapter.lists_tools}}
 
-    def _detokenize(self, tokens: list[int]) -> str:
-        ids = check_ids(self.tokenizer, tokens, "tokens")
-        return self.tokenizer.decode_bytes(ids).decode("utf-8", "replace")
+    def _detokenize(self, fields: DetokenizeRequest) -> str:
+        ids = check_ids(self.tokenizer, fields.tokens, "tokens")
+        if fields.skip_special_tokens:
+            return self.tokenizer.decode_bytes(ids).decode("utf-8", "replace")
+        return decode_with_special(self.tokenizer, ids).decode("utf-8", "replace")
 
     async def _tokenize_request(self, request: Request, fields: TokenizeRequest) -> tuple[Ids, list[str]]:
         """Return the token ids, and the paths of the parts and fields that have no effect on them."""

@@ -107,6 +107,7 @@ class DetokenizeRequest(StrictModel):
 
     model: ModelName | None = optional(MODEL)
     tokens: Annotated[list[TokenId], at_most(MAX_IDS), Field(description=f"a list of at most {MAX_IDS} token ids")]
+    skip_special_tokens: Switch = None
 
 
 class LabelFields(StrictModel):

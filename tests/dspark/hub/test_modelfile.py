@@ -48,6 +48,15 @@ def test_the_system_prompt_opens_a_chat_that_has_none(home):
     assert prompt(str(blob), QUESTION) == "[user: Who?]"
 
 
+def test_the_template_shapes_the_prompt_unless_an_option_replaces_it(home):
+    create(home, "bot", template="Translate: {{ .Prompt }} =>")
+    assert resolve("bot").tokenizer().apply_chat_template([QUESTION]) == "Translate: Who? =>"
+    create(home, "odd", template='{{ template "other" }}')
+    with pytest.raises(UserError, match="--chat-template-file"):
+        resolve("odd").tokenizer()
+    assert resolve("odd").tokenizer(TEMPLATE).apply_chat_template([QUESTION]) == "[user: Who?]"
+
+
 @pytest.mark.parametrize("parameters", [{"mirostat": 2}, {"typical_p": 0.5}])
 def test_a_sampler_that_dspark_lacks_is_refused(home, parameters):
     create(home, "bot", params=json.dumps(parameters))

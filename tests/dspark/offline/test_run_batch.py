@@ -367,6 +367,20 @@ def test_a_line_that_always_fails_on_a_healthy_server_gets_its_error(run, server
     assert len(server.received) == 4
 
 
+def test_an_answer_that_is_a_bare_list_is_stored_and_not_sent_again(run, server, output, monkeypatch):
+    ranked = [{"index": 0, "score": 0.5}]
+    answer = EchoHandler._answer
+
+    def answer_as_tei(handler, status, body, request=None):
+        answer(handler, status, ranked if "texts" in body else body, request)
+
+    monkeypatch.setattr(EchoHandler, "_answer", answer_as_tei)
+    for _ in range(2):
+        assert run(make_line("a", "/rerank", query="q", texts=["d"])) == 0
+    assert [reply["response"]["body"] for reply in read_replies(output)] == [ranked]
+    assert server.paths == ["/rerank"]
+
+
 def test_an_outage_fails_no_line(run, server):
     server.health_status = 502
     server.statuses += [502, None, 504, None, 502]

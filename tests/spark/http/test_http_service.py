@@ -42,7 +42,9 @@ def test_tokenize_wants_one_source(endpoint: Any, body: dict[str, object]) -> No
 
 def test_detokenize(endpoint: Any) -> None:
     tokens = [BOS, *"né".encode(), 0xF0, EOS]
-    assert endpoint.post("/detokenize", {"tokens": tokens}).json() == {"prompt": "né\ufffd"}
+    assert endpoint.post("/detokenize", {"tokens": tokens}).json() == {"prompt": "<s>né\ufffd</s>"}
+    skipping = {"tokens": tokens, "skip_special_tokens": True}
+    assert endpoint.post("/detokenize", skipping).json() == {"prompt": "né\ufffd"}
     assert endpoint.post("/detokenize", {"tokens": [258]}).json()["error"]["param"] == "tokens[0]"
     assert endpoint.post("/detokenize", {"tokens": [], "model": "no"}).status_code == 404
 

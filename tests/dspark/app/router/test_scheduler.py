@@ -243,6 +243,7 @@ def read(fields, **headers):
 
 def test_each_question_and_each_reranked_document_takes_a_slot():
     assert read({"questions": {"a": {}, "b": {}}}).slots == read({"query": "q", "documents": ["a", "b"]}).slots == 2
+    assert read({"query": "q", "texts": ["a", "b"]}).slots == read({"text_1": "q", "text_2": ["a", "b"]}).slots == 2
     assert read({"messages": [], "documents": [{}, {}]}).slots == 1
 
 
