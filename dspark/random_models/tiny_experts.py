@@ -6,6 +6,8 @@ import torch
 from torch import Tensor
 
 from dspark.models.config import DecoderConfig, DeltaNet, MoeConfig
+from dspark.models.engines.on_torch.kept_formats import MatrixFormat
+from dspark.models.engines.on_torch.matrix import Matrix
 from dspark.models.shapes import target_shapes
 
 _PLAIN = DecoderConfig(
@@ -53,16 +55,15 @@ _DELTA_NET = DeltaNet(layers=(0, 2), key_heads=2, value_heads=4, key_dim=16, val
 LIKE_QWEN_3_5 = replace(_PLAIN, layers=3, delta_net=_DELTA_NET, attention_gate=True, rotary_dim=4, qk_norm=True)
 
 
-def random_weights(config: DecoderConfig) -> dict[str, Tensor]:
+def random_weights(config: DecoderConfig) -> dict[str, Tensor | Matrix]:
     """Return weights for `TargetModel`. Experts with biases are in MXFP4, as gpt-oss's are."""
     random = torch.Generator().manual_seed(0)
-    weights = {}
+    weights: dict[str, Tensor | Matrix] = {}
     for name, shape in target_shapes(config).items():
         if ".experts." in name and len(shape) == 2 and config.experts and config.experts.biases:
-            # An MXFP4 block is an exponent byte, which must be small, and 32 weights in 16 bytes.
+            # Each 32 weights have an exponent byte, which must be small, and 16 bytes of codes.
             blocks = torch.randint(256, (shape[0], shape[1] // 32, 17), generator=random, dtype=torch.uint8)
-            blocks[..., 0] = 122 + blocks[..., 0] % 2
-            weights[name] = blocks
+            weights[name] = Matrix(blocks[..., 1:].flatten(1), 122 + blocks[..., 0] % 2, format=MatrixFormat.MXFP4)
         elif name.endswith("decay.weight"):
             weights[name] = -torch.logspace(-3, 0, *shape)
         else:

@@ -327,8 +327,7 @@ class CompletionRoutes(Struct, frozen=True):
 
     def _digest_job(self, requests: Sequence[GenerateRequest], job: ChatJob) -> str:
         settings = self.settings
-        # Markers that were derived from the chat template count too. A model without derived markers keeps the
-        # digest that it had in earlier releases.
+        # Markers that were derived from the chat template count too.
         reply_options = (
             settings.http.reasoning_parser,
             settings.http.reasoning_budget,

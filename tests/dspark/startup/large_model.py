@@ -17,8 +17,10 @@ LLAMA_8B = DecoderConfig(128256, 4096, 32, 32, 8, 128, 14336, 1e-5, 131072, Fals
 
 def engine(config=LLAMA_8B, device="cuda", dtype="bf16", name="auto"):
     shapes = target_shapes(config).items()
-    stored = [(name, SimpleNamespace(kind=0, packed_kind=None, shape=shape)) for name, shape in shapes]
-    source = SimpleNamespace(config=config, stored=stored.copy, path=Path("no such folder"))
+    stored = [(name, SimpleNamespace(kind=0, packed_kind=None, paired=False, shape=shape)) for name, shape in shapes]
+    source = SimpleNamespace(
+        config=config, stored=stored.copy, stored_with_fp8=stored.copy, path=Path("no such folder")
+    )
     return register.choose(source, ModelEngineOptions(name, device=device, dtype=dtype))
 
 

@@ -111,6 +111,15 @@ def test_a_worker_has_a_context_for_each_slot_and_its_taps_bound_the_pool():
     assert 15.9 < tapped.peak_usage.host_bytes / GIB <= 16
 
 
+def test_recurrent_states_count_and_leave_the_pages_half_of_the_memory():
+    hybrid = replace(TARGET, slot_bytes=GIB // 4)
+    plan = planned(80, target=hybrid)
+    state_bytes = plan.shape.slots * hybrid.slot_bytes
+    assert state_bytes <= plan.pool_bytes <= 1.2 * state_bytes
+    assert state_bytes + plan.pool_bytes + hybrid.weight_bytes < 72 * GIB
+    assert not planned(80, target=hybrid, slots=256).fits
+
+
 def test_a_server_that_shares_its_gpu_leaves_room_unless_the_user_has_sized_it():
     shared = {"shares_gpu": True}
     plan = planned(80, server=shared)

@@ -13,7 +13,7 @@ from dspark.models.config import ModelConfigError
 from dspark.models.engines import register
 from dspark.models.engines.engine import ModelEngineOptions
 from dspark.random_models import tiny_hybrid
-from dspark.random_models.tiny_pair import write_noisy_copy
+from dspark.random_models.tiny_pair import write_noisy_copy, write_target, write_target_with_mtp_head
 from dspark.startup.settings import (
     AnswerMemoryOptions,
     DecodingOptions,
@@ -73,9 +73,9 @@ def test_the_named_engine_refuses_other_options(tiny_pair, changes, message):
         choose(tiny_pair.target, engine="cuda", **changes)
 
 
-@pytest.mark.parametrize("reason", ["recurrent layers", "compute capability 7.5", "ROCm"])
+@pytest.mark.parametrize("reason", ["more than 512 dimensions", "compute capability 7.5", "ROCm"])
 def test_other_models_and_gpus_go_to_torch_with_the_reason(gpu, tiny_pair, tmp_path, reason):
-    target = tiny_hybrid.write(tmp_path / "hybrid") if reason == "recurrent layers" else tiny_pair.target
+    target = write_target(tmp_path / "wide", head_dim=1024) if "512" in reason else tiny_pair.target
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(torch.cuda, "get_device_capability", lambda device: (7, 5))
         patch.setattr(torch.version, "hip", "7.0" if reason == "ROCm" else None)
@@ -107,7 +107,7 @@ def test_a_local_drafter_runs_inside_the_round_without_a_worker(gpu, tiny_pair, 
         ({}, {"has_remote_workers": True}, "other machines can draft too"),
         ({}, {"worker_only_option": "--stop-below"}, "only a worker obeys --stop-below"),
         ({"draft_support": 64}, {}, "only a worker obeys draft_support"),
-        ({"draft_reach": 64}, {}, "only a worker obeys a draft model's draft_reach"),
+        ({"draft_reach": 64}, {}, "only a worker obeys this drafter's draft_reach"),
     ],
 )
 def test_a_drafter_that_needs_a_worker_gets_one(gpu, tiny_pair, tmp_path, capsys, fields, arguments, reason):
@@ -115,6 +115,12 @@ def test_a_drafter_that_needs_a_worker_gets_one(gpu, tiny_pair, tmp_path, capsys
     model = resolve(tiny_pair.target, {"model": drafter, **fields}, **arguments)
     assert (model.pair.engine.name, model.pair.drafts_in_round, model.shape.slots) == ("cuda", False, 8)
     assert f"not inside the round on the GPU, because {reason}" in " ".join(capsys.readouterr().out.split())
+
+
+def test_a_hybrid_with_experts_runs_its_mtp_head_inside_the_round(gpu, tmp_path):
+    target = write_target_with_mtp_head(tmp_path / "hybrid", experts=True)
+    pair = resolve(target, {"method": "mtp"}).pair
+    assert (pair.engine.name, pair.drafts_in_round) == ("cuda", True)
 
 
 def test_a_draft_model_that_the_engine_lacks_and_any_drafter_beside_torch_get_a_worker(gpu, tiny_pair, tmp_path):

@@ -79,8 +79,9 @@ def find_kernel_fault(
     try:
         with torch.inference_mode():
             for matrix_format in sorted(formats):
-                fault = _compare_tiles(device, matrix_format)
-                if fault := fault or (config.experts and _compare_experts(device, config.experts, matrix_format)):
+                if fault := _compare_tiles(device, matrix_format):
+                    return fault
+                if config.experts and (fault := _compare_experts(device, config.experts, matrix_format)):
                     return fault
             return _compare_passes(device, config)
     except Exception as error:  # Triton's compiler, the C compiler and the driver each raise their own types

@@ -70,7 +70,7 @@ class TargetModel:
     def __init__(
         self,
         config: DecoderConfig,
-        weights: Mapping[str, Tensor] | Iterable[tuple[str, Tensor | Matrix]],
+        weights: Mapping[str, Tensor | Matrix] | Iterable[tuple[str, Tensor | Matrix]],
         *,
         device: str = "cpu",
         dtype: torch.dtype = torch.float32,

@@ -75,8 +75,8 @@ def split_codes_and_scales(rows: np.ndarray, matrix_format: MatrixFormat) -> tup
     if matrix_format is MatrixFormat.FP8:
         return np.require(rows, requirements="W"), None
     if matrix_format is MatrixFormat.FP8_BLOCKS:
-        blocks = rows.reshape(len(rows), -1, 4 + FP8_BLOCK_WEIGHTS)
-        return blocks[..., 4:].copy().reshape(len(rows), -1), blocks[..., :4].copy().view(np.float32)[..., 0]
+        fp8_blocks = rows.reshape(len(rows), -1, 4 + FP8_BLOCK_WEIGHTS)
+        return fp8_blocks[..., 4:].copy().reshape(len(rows), -1), fp8_blocks[..., :4].copy().view(np.float32)[..., 0]
     group_bytes = WEIGHTS_PER_SCALE[matrix_format] // 2
     groups_per_block = NVFP4_BLOCK_WEIGHTS // NVFP4_GROUP_WEIGHTS if matrix_format is MatrixFormat.NVFP4 else 1
     blocks = rows.reshape(-1, groups_per_block * (1 + group_bytes))

@@ -49,7 +49,7 @@ def check_against_worker(kind, operators, dtype, tolerance):
 
     proposer = BlockProposer(network, operators, torch.arange(1, device="cuda"), None, favours_repetition=False)
     cache = PagedKVCache(proposer.kv_shapes, len(LENGTHS), 300, None, network.device, dtype)
-    cache.networks[1].fill_(torch.nan)
+    cache.networks[-1].fill_(torch.nan)
     proposer.attach(cache, 512)
     batch = PagedBatch([HeadSizes(config.heads, config.kv_heads, config.head_dim)], 512, network.device)
     segments = [Segment(slot, 0, [0] * length) for slot, length in enumerate(LENGTHS)]
