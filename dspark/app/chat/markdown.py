@@ -48,8 +48,8 @@ class _Parser(MarkdownIt):
 
     def __init__(self) -> None:
         super().__init__("js-default")
-        # Without `text_join`, an entity or an escape keeps its spelling, by which it is found in the source.
-        self.disable(["reference", "image", "autolink", "text_join"])
+        # Without `text_join`, an escape keeps its spelling, by which it is found in the source.
+        self.disable(["reference", "image", "autolink", "entity", "text_join"])
         self.block.ruler.before("table", "too_deep", self._too_deep)
         formulas.add_rules(self)
         table_bars.add_rules(self)

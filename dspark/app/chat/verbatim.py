@@ -13,7 +13,7 @@ Text in backticks or in a code block keeps every sign. Elsewhere, these stay as 
 - A backslash, unless it is clearly an escape, as in `\*a pair\*`, `\<b\>`, `\$5` or `1\.`.
 - Brackets as an index or a character class, even before parentheses.
 - `*` and `>` at the start of a line of a crontab, a comparison or Python's prompt.
-- HTML's tags, and the entities that escape its syntax, such as `&lt;`.
+- HTML's tags and entities, such as `&lt;` and `&copy;`.
 
 Some texts can be read both ways. This Markdown is never rendered, because it looks like the code beside it:
 
@@ -29,7 +29,7 @@ This code loses signs, because it looks like Markdown:
 
 - Italics: `ls *foo bar*`, `grep "*foo*"`, `*a*/*b*`, `*.JPG and IMG*`, `*p is a char*`, `_private and name_` and
   `单价*数量*折扣`.
-- Escapes and entities: `\<word\>` without quotes, `expr 5 \* 3`, `&nbsp;` and `&copy;`.
+- Escapes: `\<word\>` without quotes, and `expr 5 \* 3`.
 - A heading, a quote or a list: `# comment`, `> out.txt` or `- 3` at the start of a line.
 """
 
@@ -132,10 +132,8 @@ _LITERAL_BACKSLASH = re.compile(r"\\[\\\[\]$&]?")
 _LITERAL_BRACKET = re.compile(
     r"(?:(?<=[A-Za-z0-9\]])|(?<=[A-Za-z0-9_]_))\[(?![^\[\]]*\]\(https?://)"  # calls[0](x)
     rf"|\[(?={_RANGE}|[&=]?\])(?![^\[\]]*\]\(https?://)"  # [a-z](x), or a lambda of C++
-    r"|\[(?=[^\[\]]*\]\([^\[)]*\\)"  # the parser would take a backslash in the link's target for an escape
+    r"|\[(?=[^\[\]]*\]\([^\[)]*(\\|&#?[A-Za-z0-9]+;))"  # the parser would decode that in a link's target
 )
-_LITERAL_ENTITY = re.compile("&(?:lt|gt|amp|quot|apos);")
-"""An entity with which HTML and XML escape their own syntax. It stays text, as their tags do."""
 _ADDRESS = re.compile(r"[A-Za-z]+:|[#/]|\.\.?/|[^\s.*+?|/]+[./]|[^*+?|]+$")
 """The target of a link, unlike the group in `[ab](x|y)`."""
 _CRONTAB_FIELD = r"(\*|[0-9][-,0-9]*)(/[0-9]+)?"
@@ -151,7 +149,6 @@ def add_rules(parser: MarkdownIt) -> None:
     parser.inline.ruler.before("escape", "literal_backslash", _parse_backslash)
     parser.inline.ruler.before("strikethrough", "markers", _parse_markers)
     parser.inline.ruler.before("link", "literal_bracket", _parse_bracket)
-    parser.inline.ruler.before("entity", "literal_entity", _parse_entity)
     parser.block.ruler.before("blockquote", "line_of_code", _parse_line_of_code)
 
 
@@ -210,10 +207,6 @@ def _parse_backslash(state: StateInline, silent: bool) -> bool:
 
 def _parse_bracket(state: StateInline, silent: bool) -> bool:
     return _take_as_text(_LITERAL_BRACKET, state, silent)
-
-
-def _parse_entity(state: StateInline, silent: bool) -> bool:
-    return _take_as_text(_LITERAL_ENTITY, state, silent)
 
 
 def _take_as_text(pattern: re.Pattern[str], state: StateInline, silent: bool) -> bool:
