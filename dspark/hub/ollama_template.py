@@ -6,6 +6,7 @@ its base, while the TEMPLATE has the prompt on which it was trained. Rendering t
 """
 
 import re
+from collections import Counter
 from pathlib import Path
 
 from dspark.models.config import ModelConfigError
@@ -38,7 +39,8 @@ def obey(tokenizer: ChatTokenizer, go_source: str, name: str, gguf: Path) -> Cha
             f"the TEMPLATE of Ollama's {name} cannot be used ({error}): give the same template in Jinja with "
             f"--chat-template-file, or name {gguf} to use the template in that file"
         ) from None
-    if _restates_own_template(tokenizer, prompts):
+    would_lose_tools = "tools" in tokenizer.template_source and ".Tools" not in go_source
+    if _restates_own_template(tokenizer, prompts, would_lose_tools=would_lose_tools):
         return tokenizer
     # Ollama leaves BOS to the vocabulary, whereas a Jinja template writes it.
     first_ids = tokenizer.encode("a", add_special=True)[:1]
@@ -47,19 +49,26 @@ def obey(tokenizer: ChatTokenizer, go_source: str, name: str, gguf: Path) -> Cha
     return tokenizer.with_template("{{ bos_token }}" + template.source if needs_bos else template.source)
 
 
-def _restates_own_template(tokenizer: ChatTokenizer, prompts: list[str]) -> bool:
+def _restates_own_template(tokenizer: ChatTokenizer, prompts: list[str], *, would_lose_tools: bool) -> bool:
     """Return whether the GGUF's template writes all that the `prompts` of the sample chats have, in the same order.
 
     It may write more, such as BOS, a date or a default system prompt, and other white space.
+    Ollama prefers the GGUF's template if only that has tools. So where the TEMPLATE `would_lose_tools`, it must write
+    something of its own, and another order is not enough.
     """
     if prompts[0].strip() == _QUESTION["content"]:
-        # A bare `{{ .Prompt }}` asks for no markup. Ollama too prefers the GGUF's template to it, if that has tools.
-        return "tools" in tokenizer.template_source
+        # A bare `{{ .Prompt }}` asks for no markup.
+        return would_lose_tools
     verdicts = []
     for chat, prompt in zip(_SAMPLE_CHATS, prompts, strict=True):
         try:
-            own_words = iter(_WORD_OR_SIGN.findall(tokenizer.apply_chat_template(chat)))
+            own_words = _WORD_OR_SIGN.findall(tokenizer.apply_chat_template(chat))
         except ChatTemplateError:  # there is no template, or it takes no system message
             continue
-        verdicts.append(all(word in own_words for word in _WORD_OR_SIGN.findall(prompt)))
+        words = _WORD_OR_SIGN.findall(prompt)
+        if would_lose_tools:
+            verdicts.append(Counter(words) <= Counter(own_words))
+        else:
+            remaining_words = iter(own_words)
+            verdicts.append(all(word in remaining_words for word in words))
     return bool(verdicts) and all(verdicts)

@@ -12,7 +12,7 @@ import time
 import uuid
 from collections.abc import Callable, Iterator, Mapping
 from contextvars import ContextVar
-from datetime import datetime
+from datetime import datetime, timedelta
 from functools import cached_property, partial
 from typing import Any
 
@@ -164,8 +164,9 @@ def _environment(uncover: Callable[[str], str]) -> _Sandbox:
     return environment
 
 
-def _format_now(pattern: str) -> str:
-    return (fixed_time.get() or datetime.now()).strftime(pattern)
+def _format_now(pattern: str, days_ago: int = 0) -> str:
+    """Implement transformers' `strftime_now`. Only the translations of `go_template` give `days_ago`."""
+    return ((fixed_time.get() or datetime.now()) - timedelta(days=days_ago)).strftime(pattern)
 
 
 def _refuse(message: str) -> str:

@@ -27,13 +27,14 @@ _KEYS_BY_FIELD = {
     "ToolName": "name",
     "Thinking": "reasoning_content",
     "Defs": "$defs",
+    "AnyOf": "anyOf",
 }
 """The fields whose key in OpenAI's messages and tools is not their own name in snake case."""
 _CONSTANTS = {"true": "true", "false": "false", "nil": "none"}
 _CHAINED_OPERATORS = {"and": " and ", "or": " or "}
 _FUNCTIONS = {
     ("not", 1): "not {0}",
-    ("ne", 2): "{0} != {1}",
+    ("ne", 2): "{0} | default('') != {1}",
     ("lt", 2): "{0} < {1}",
     ("le", 2): "{0} <= {1}",
     ("gt", 2): "{0} > {1}",
@@ -44,8 +45,10 @@ _FUNCTIONS = {
     ("slice", 3): "{0}[{1}:{2}]",
     ("json", 1): "{0} | default(none) | tojson(separators=(',', ':'))",
     ("currentDate", 0): "strftime_now('%Y-%m-%d')",
+    ("yesterdayDate", 0): "strftime_now('%Y-%m-%d', days_ago=1)",
+    ("toTypeScriptType", 1): "typescript_type({0})",
 }
-"""The Jinja expression of each function, by its name and its number of arguments."""
+"""The Jinja expression of each function, by its name and its number of arguments. An absent text is the empty one."""
 
 # `'' + content` fails for a list of parts, which tells the server that this template takes only strings.
 _PRELUDE = """\
@@ -53,11 +56,18 @@ _PRELUDE = """\
   {%- if value is string %}{{ value }}
   {%- elif value is defined and value is not none %}{{ value | tojson(separators=(',', ':')) }}{% endif -%}
 {%- endmacro -%}
+{%- macro typescript_type(schema) -%}
+  {%- set names = {'string': 'string', 'number': 'number', 'integer': 'number', 'boolean': 'boolean', 'null': 'null',
+                   'array': 'any[]', 'object': 'Record<string, any>'} -%}
+  {%- for one in schema.anyOf or ([schema.type] if schema.type is string else schema.type) or [''] -%}
+    {{- names.get(one, 'any') if one is string else typescript_type(one) }}{{ '' if loop.last else ' | ' -}}
+  {%- endfor -%}
+{%- endmacro -%}
 {%- set chat = namespace(messages=[], system=[], turn={}) -%}
 {%- for message in messages -%}
   {%- set content = '' + (message.content or '') -%}
   {%- if message.role == 'system' %}{% set _ = chat.system.append(content) %}{% endif -%}
-  {%- if chat.messages and chat.messages[-1].role == message.role != 'tool' -%}
+  {%- if chat.messages and chat.messages[-1].role == message.role != 'tool' and not message.tool_calls -%}
     {%- set earlier = chat.messages.pop() -%}
     {%- set _ = chat.messages.append(dict(earlier, content=earlier.content + '\\n\\n' + content)) -%}
   {%- else -%}
@@ -67,6 +77,7 @@ _PRELUDE = """\
 """
 _NO_THINKING = "{%- set settings = {} -%}"
 _THINKING = "{%- set settings = {'think': enable_thinking is true, 'is_think_set': enable_thinking is defined} -%}"
+_THINKING_LEVEL = "{%- set settings = dict(settings, think_level=reasoning_effort | default('', true)) -%}"
 _RUN_ONCE = "{{- run(dict(settings, system=chat.system | join('\\n\\n'), messages=chat.messages, tools=TOOLS)) -}}"
 _RUN_EACH_TURN = """\
 {%- for message in chat.messages if message.role in ('system', 'user', 'assistant') -%}
@@ -88,6 +99,8 @@ def to_jinja(source: str) -> str:
     fields = translator.fields
     # The server looks for these variables' names in a template, so they appear only if the Go template reads them.
     prelude = _PRELUDE + (_THINKING if fields & {"Think", "IsThinkSet"} else _NO_THINKING)
+    if "ThinkLevel" in fields:
+        prelude += _THINKING_LEVEL
     if "Messages" in fields:
         run_once = _RUN_ONCE.replace("TOOLS", "tools") if "Tools" in fields else _RUN_ONCE.replace(", tools=TOOLS", "")
         return prelude + _macro("run", translator.output) + run_once
@@ -194,7 +207,7 @@ class _Translator:
         if keyword == "range":  # Go visits a map in the order of its keys.
             whole = self._declare(".")
             self.output.append(
-                f"{{% set {whole} = {value} or [] %}}"
+                f"{{% set {whole} = {_as_sequence(value)} or [] %}}"
                 f"{{% for key in ({whole} | sort(false, true) if {whole} is mapping else range({whole} | length)) %}}"
                 f"{{% set {key} = key %}}{{% set {element} = {whole}[key] %}}"
             )
@@ -260,26 +273,37 @@ class _Translator:
         else:
             raise ValueError
         self.fields.update(fields)
-        return expression + "".join(f"[{_quote(_key_of(field))}]" for field in fields)
+        return expression + "".join(map(_translate_field, fields))
 
 
 def _translate_call(function: str, arguments: list[str]) -> str:
     if function in _CHAINED_OPERATORS:
         return _CHAINED_OPERATORS[function].join(arguments)
-    if function == "eq":  # It is true if the first argument equals any other. Go's absent text is the empty one.
+    if function == "eq":  # It is true if the first argument equals any other.
         return f"{arguments[0]} | default('') in [{', '.join(arguments[1:])}]"
     if function == "print":
         return " ~ ".join(f"show({argument})" for argument in arguments)
-    if function == "printf" and not re.search("%[^sv]", arguments[0]):
-        return f"{arguments[0].replace('%v', '%s')} | format({', '.join(f'show({one})' for one in arguments[1:])})"
+    if function == "printf" and not re.search("%[^dsv]", arguments[0]):
+        values = ", ".join(f"show({argument})" for argument in arguments[1:])
+        return f"{re.sub('%[dv]', '%s', arguments[0])} | format({values})"
+    if function in ("len", "index"):
+        arguments = [_as_sequence(arguments[0]), *arguments[1:]]
     if expression := _FUNCTIONS.get((function, len(arguments))):
         return expression.format(*arguments)
     # It fails only where it runs, so a function that only formats tools does not keep the model from chatting.
     return f"raise_exception({_quote(f'dspark lacks the function {function} of Go templates')})"
 
 
-def _key_of(field: str) -> str:
-    return _KEYS_BY_FIELD.get(field) or re.sub("(?<!^)(?=[A-Z])", "_", field).lower()
+def _as_sequence(expression: str) -> str:
+    """Wrap a schema's single `type` in a list, as Ollama does. Its letters would otherwise count as the types."""
+    is_type = expression.endswith(_translate_field("Type"))
+    return f"([{expression}] if {expression} is string else {expression})" if is_type else expression
+
+
+def _translate_field(field: str) -> str:
+    key = _KEYS_BY_FIELD.get(field) or re.sub("(?<!^)(?=[A-Z])", "_", field).lower()
+    # For a missing key such as `items`, Jinja's brackets would give the dictionary's method of that name.
+    return f".get({_quote(key)})" if hasattr(dict, key) else f"[{_quote(key)}]"
 
 
 def _quote(text: str) -> str:

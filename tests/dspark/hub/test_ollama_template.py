@@ -1,6 +1,7 @@
 """An Ollama model's TEMPLATE is obeyed, unless it only restates the template in its GGUF."""
 
 import json
+from datetime import datetime
 from pathlib import Path
 
 import pytest
@@ -9,7 +10,7 @@ from tokenizers import Tokenizer, processors
 from dspark.errors import UserError
 from dspark.hub import ollama, ollama_template
 from dspark.models.text import go_template
-from dspark.models.text.chat_template import ChatTemplate
+from dspark.models.text.chat_template import ChatTemplate, fixed_time
 from dspark.models.text.tokenizer import ChatTokenizer
 from dspark.random_models.tiny_pair import byte_tokenizer
 from dspark_spark.chat.tools.template_adapter import probe_template
@@ -57,13 +58,60 @@ def obeying(go_source, own=OWN, vocabulary=None):
         ("{{ with .System }}{{ . }}{{ else }}{{ (index .Messages 0).Content | json }}{{ end }}", ["u1"], '"u1"'),
         ('a {{- /* }} */ -}} \n{% b %}{{ printf "%s}}%v" .Prompt 1 }}{{ `\\n` }}', ["u1"], "a{% b %}u1}}1\\n"),
         ("{{ if .Think }}a{{ else if .IsThinkSet }}b{{ else }}c{{ end }}", ["u1"], "c"),
+        ('{{ if ne .System "" }}({{ .System }}){{ end }}{{ .Prompt }}', ["s1", "u1", "a1", "u2"], "(s1)u1a1u2"),
+        ('{{ range $i, $m := .Messages }}{{ printf "%d.%s" $i $m.Content }}{{ end }}', ["u1"], "0.u1"),
+        ("{{ .Prompt }}", ["u {{ .System }} {% raw %}{{ 7 * 7 }}"], "u {{ .System }} {% raw %}{{ 7 * 7 }}"),
     ],
 )
 def test_a_translation_renders_as_ollama_does(source, texts, prompt):
     assert ChatTemplate(go_template.to_jinja(source), {}).render(chat(*texts), True) == prompt
 
 
-@pytest.mark.parametrize("source", ["", RESTATED, RESTATED + "{{ if .Tools }}{{ toTypeScriptType . }}{{ end }}"])
+@pytest.mark.parametrize(
+    ("action", "texts"),
+    [
+        ("{{ range $p.Type }}({{ . }}){{ end }}", ["(string)", "(array)(null)", ""]),
+        ("{{ if eq (len $p.Type) 1 }}{{ index $p.Type 0 }}{{ end }}", ["string", "", ""]),
+        ("{{ $p | toTypeScriptType }}", ["string", "any[] | null", "number | any"]),
+        ("{{ if $p.Items }}{{ $p.Items }}{{ end }}", ["", '{"type":"string"}', ""]),
+    ],
+)
+def test_a_tools_parameters_have_ollamas_types(action, texts):
+    array = {"type": ["array", "null"], "items": {"type": "string"}}
+    properties = {"a": {"type": "string"}, "b": array, "c": {"anyOf": [{"type": "integer"}, {}]}}
+    each_property = "{{ range .Tools }}{{ range $p := .Function.Parameters.Properties }}%s;{{ end }}{{ end }}"
+    tools = [{"function": {"parameters": {"properties": properties}}}]
+    prompt = obeying(each_property % action + RESTATED, own="").apply_chat_template(chat("u1"), tools=tools)
+    assert prompt.split(";")[:-1] == texts
+
+
+def test_the_dates_follow_the_time_of_the_request():
+    tokenizer = obeying("{{ currentDate }} {{ yesterdayDate }} {{ .Prompt }}")
+    with fixed_time.set(datetime(2024, 3, 1)):
+        assert tokenizer.apply_chat_template(chat("u1")) == "2024-03-01 2024-02-29 u1"
+
+
+def test_the_reasoning_effort_is_the_think_level():
+    tokenizer = obeying('{{ if and .Think (ne .ThinkLevel "") }}({{ .ThinkLevel }}){{ end }}Q {{ .Prompt }}')
+    switches = probe_template(tokenizer).switches
+    for effort, prompt in ((None, "Q u1"), ("high", "(high)Q u1")):
+        assert tokenizer.apply_chat_template(chat("u1"), **switches.variables(True, effort, {})) == prompt
+
+
+def test_a_call_that_follows_an_answer_is_kept():
+    call = {"role": "assistant", "content": "", "tool_calls": [{"function": {"name": "f", "arguments": {}}}]}
+    assert '"name": "f"' in obeying(WITH_TOOLS).apply_chat_template([*chat("u1", "a1"), call])
+
+
+def test_only_new_words_displace_a_template_that_alone_has_tools():
+    own = "{{ tools or '' }}" + OWN
+    reordered = "[user]{{ .Prompt }}[end]{{ if .System }}[system]{{ .System }}[end]{{ end }}[assistant]"
+    assert obeying(reordered).template_source != OWN
+    assert obeying(reordered, own).template_source == own
+    assert obeying(EACH_TURN, own).template_source != own
+
+
+@pytest.mark.parametrize("source", ["", RESTATED, RESTATED + "{{ if .Tools }}{{ urlquery . }}{{ end }}"])
 def test_a_template_that_restates_the_ggufs_leaves_that_in_place(source):
     assert obeying(source).template_source == OWN
 
@@ -101,7 +149,7 @@ def test_tools_are_offered_as_the_template_says():
 
 @pytest.mark.parametrize(
     "source",
-    ['{{ template "x" }}', "{{ if .Prompt }}", "{{ end }}", "{{ .Prompt", "{{ $x }}", "{{ yesterdayDate }}", "{{ }}"],
+    ['{{ template "x" }}', "{{ if .Prompt }}", "{{ end }}", "{{ .Prompt", "{{ $x }}", "{{ urlquery 1 }}", "{{ }}"],
 )
 def test_a_template_that_cannot_be_translated_is_refused_with_two_remedies(source):
     with pytest.raises(UserError, match=r"TEMPLATE of Ollama's bot .* --chat-template-file, or name blob"):
