@@ -39,6 +39,9 @@ _COMMON_TERMINALS = {
     "CNAME": "[A-Za-z_][A-Za-z0-9_]*",
 }
 """The simple terminals of Lark's module `common`."""
+_WORD_CHARACTERS = r"\p{Alphabetic}\p{M}\p{Nd}\p{Pc}\p{Join_Control}"
+_UNICODE_CLASSES = {r"\d": r"\p{Nd}", r"\D": r"\P{Nd}", r"\w": f"[{_WORD_CHARACTERS}]", r"\W": f"[^{_WORD_CHARACTERS}]"}
+"""These classes cover all of Unicode in a grammar, but only ASCII in a schema's `pattern`, so they are spelled out."""
 
 
 class _NotRegularError(Exception):
@@ -110,7 +113,8 @@ class _Converter:
         if _NAME.fullmatch(token):
             return self.convert_rule(token, depth)
         if regex := re.fullmatch("/(.+)/([is]*)", token):
-            return f"(?{regex[2]}:{regex[1]})"
+            body = re.sub(r"\\.", lambda escape: _UNICODE_CLASSES.get(escape[0], escape[0]), regex[1])
+            return f"(?{regex[2]}:{body})"
         text = _read_string(token.removesuffix("i"))
         if len(tokens) > 1 and tokens[-1] == "..":
             tokens.pop()

@@ -1,6 +1,7 @@
 """A Lark grammar's pattern allows the texts that llguidance allows for the grammar itself."""
 
 import itertools
+import json
 import re
 
 import pytest
@@ -27,6 +28,17 @@ def test_a_pattern_says_what_its_grammar_says(grammar):
     allowed = [text for text in TEXTS if pattern.fullmatch(text)]
     assert len(allowed) > 2
     assert allowed == [text for text in TEXTS if accepts(GrammarSpec("lark", grammar), 0, [text.encode()])]
+
+
+@pytest.mark.parametrize("regex", [r"\w+", r"\W", r"[\w-]", r"[^\w]", r"\d", r"\D", r"\\w"])
+def test_classes_cover_unicode_in_the_enforced_pattern_too(regex):
+    grammar = f"start: /{regex}/"
+    schema = json.dumps({"type": "string", "pattern": f"^{to_pattern(grammar)}$"})
+    for text in ("a", "é", "中文", "-", "1", "\u0661", "\\w"):
+        is_allowed = accepts(
+            GrammarSpec("lark", f"start: %json {schema}"), 0, [json.dumps(text, ensure_ascii=False).encode()]
+        )
+        assert is_allowed == accepts(GrammarSpec("lark", grammar), 0, [text.encode()]), text
 
 
 @pytest.mark.parametrize(
