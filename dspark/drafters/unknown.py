@@ -11,20 +11,23 @@ from dspark.models.config import ModelConfigError
 
 BOOKKEEPING_FIELDS = frozenset(
     """
-    _attn_implementation _attn_implementation_autoset _commit_hash _name_or_path _torchspec_version architectures
-    attention_dropout auto_map bos_token_id dtype eos_token_id initializer_range model_name model_type
-    output_router_logits pad_token_id pretraining_tp router_aux_loss_coef router_jitter_noise tie_word_embeddings
-    torch_dtype transformers_version unsloth_fixed unsloth_fixed_mtp unsloth_version use_cache
+    architectures attention_dropout auto_map bos_token_id chunk_size_feed_forward dtype eos_token_id
+    has_no_defaults_at_init id2label initializer_range is_encoder_decoder label2id model_name model_type
+    output_attentions output_hidden_states output_router_logits pad_token_id pretraining_tp problem_type return_dict
+    router_aux_loss_coef router_jitter_noise tie_word_embeddings torch_dtype transformers_version unsloth_fixed
+    unsloth_fixed_mtp unsloth_version use_cache
     """.split()  # noqa: SIM905
 )
 """The fields that transformers and exporters write for any model, and that do not concern its arithmetic."""
+_PRIVATE_PREFIX = "_"
+"""It marks a program's notes on a checkpoint, such as `_name_or_path` or an exporter's version."""
 _MAX_NAMES = 12
 
 
 def unknown_fields(fields: Mapping[str, Any], known: Collection[str], prefixes: tuple[str, ...] = ()) -> list[str]:
     """Return the names that are not `known` and have none of the `prefixes`. A field that is null counts as absent."""
     stated = (name for name, value in fields.items() if value is not None)
-    return [name for name in stated if name not in known and not name.startswith(prefixes)]
+    return [name for name in stated if name not in known and not name.startswith((_PRIVATE_PREFIX, *prefixes))]
 
 
 def refuse_fields(names: Iterable[str]) -> None:

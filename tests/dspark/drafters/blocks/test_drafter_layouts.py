@@ -202,6 +202,12 @@ def test_unknown_fields_are_refused_by_name(layout):
         from_json(raw | {nested: raw[nested] | {"causal_head": True}})
 
 
+@pytest.mark.parametrize("layout", LAYOUTS)
+def test_the_notes_of_transformers_and_of_exporters_are_harmless(layout):
+    notes = {"_any_exporter_version": "1", "has_no_defaults_at_init": False, "return_dict": True, "id2label": {"0": ""}}
+    assert from_json(LAYOUTS[layout] | notes) == from_json(LAYOUTS[layout])
+
+
 def test_an_unused_tensor_is_refused_by_name(source, tmp_path):
     publish(tmp_path, NATIVE, source)
     file = tmp_path / "model-0.safetensors"
