@@ -270,7 +270,9 @@ async def test_the_score_routes_keep_the_order_of_their_pairs(serve):
 
 async def test_only_the_score_routes_take_the_activation_from_the_model():
     async with cross_encoder(score_activation="Identity") as rig:
-        assert await score(rig, queries="q", documents="!!") == [2]
+        assert await score(rig, queries="q", documents="!!", encoding_format="float", use_activation=True) == [2]
+        for fields in ({"raw_scores": False}, {"normalize": True}):
+            assert await score(rig, queries="q", documents="!!", **fields) == pytest.approx([sigmoid(2)])
         (result,) = (await rig.post("/rerank", query="q", documents="!!")).json()["results"]
         assert result["relevance_score"] == pytest.approx(sigmoid(2))
     async with cross_encoder(score_activation="Tanh") as rig:

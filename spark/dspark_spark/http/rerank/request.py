@@ -141,6 +141,7 @@ class ScoreRequest(PairFields):
     items: _Texts = None
     text_2: _Texts = None
     data_2: _Texts = None
+    encoding_format: Literal["float"] | None = optional('"float"')  # the examples in vLLM's manual send it
 
     def read_pairs(self, max_pairs: int) -> list[TextPair]:
         queries = self._read_texts(QUERY_FIELDS, max_pairs)
@@ -156,6 +157,8 @@ class ScoreRequest(PairFields):
         # As in vLLM, the model's files choose the activation, so that thresholds carry over.
         if self._refuses_activation():
             return True
+        if self.raw_scores is False or self.normalize:  # these ask for the sigmoid, and not for the model's choice
+            return False
         if model_activation not in (IDENTITY, SIGMOID):
             message = f"use_activation: dspark lacks this model's {model_activation}; send false to get the logits"
             raise bad_request(message, "use_activation")
