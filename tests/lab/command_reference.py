@@ -28,7 +28,7 @@ An option that several commands take is explained once, under [shared options](#
 are mostly those of vLLM, SGLang and llama.cpp. They are listed once, and work in other commands and in files too.
 In a `--config` file, a key is an option's name without the leading dashes."""
 VARIABLES = {
-    "DSPARK_API_KEY": "`dspark run`, `chat` and `stop` send this API key if no option names one.",
+    "DSPARK_API_KEY": "`dspark run`, `chat`, `status` and `stop` send this API key if no option names one.",
     "DSPARK_SHUTDOWN_TIMEOUT": "This is the default of `--shutdown-timeout`. The launcher sets it to `stop_s`.",
     "DSPARK_REPLICAS_ON_HOST": "A role divides the host's cores and RAM by this number, which the launcher sets.",
     "DSPARK_COMMON_KV_CACHE": "It tells a replica the context and the KV cache type of its endpoint's other replicas. "

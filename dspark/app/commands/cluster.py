@@ -241,6 +241,10 @@ def status(
     url: Annotated[str | None, Option(help="The URL of a server, however it was started.")] = None,
     watch: Annotated[bool, Option("--watch", "-w", help="Look again every second, until Ctrl-C.")] = False,
     as_json: Json = False,
+    api_key: Annotated[
+        str | None,
+        Option(envvar="DSPARK_API_KEY", help="The API key of a server that you have not started on this machine."),
+    ] = None,
 ) -> None:
     """Show a server's workers and their speed, or a cluster's roles and worker pools.
 
@@ -248,13 +252,13 @@ def status(
     `dspark serve`. The exit code is 0 when all is well, else 1.
     """
     if url or (which and ":" in which and not servers.find_servers(which)):
-        fetch_status = partial(_server_status, url or str(which), show_url=watch)
+        fetch_status = partial(_server_status, url or str(which), api_key, show_url=watch)
     elif which and (server := _find_named_server(which, "status")):
-        fetch_status = partial(_server_status, server.record.url, show_url=watch or which != server.record.url)
+        fetch_status = partial(_server_status, server.record.url, api_key, show_url=watch or which != server.record.url)
     elif which or cluster or _cluster_is_meant():
         fetch_status = partial(_cluster_status, _get_cluster(which or cluster))
     else:
-        fetch_status = partial(_server_status, _default_url(), show_url=True)
+        fetch_status = partial(_server_status, _default_url(), api_key, show_url=True)
     if watch:
         from dspark.app.diagnostics import status_watch
 
@@ -282,6 +286,8 @@ def _answers(url: str) -> bool:
 
     try:
         pool_table.fetch(url)
+    except pool_table.NeedsKeyError:
+        return True
     except UserError:
         return False
     return True
@@ -293,17 +299,34 @@ def _default_url() -> str:
     return DEFAULT_URL if not urls or DEFAULT_URL in urls or _answers(DEFAULT_URL) else urls[-1]
 
 
-def _server_status(url: str, *, show_url: bool) -> Status:
+def _find_status_access(url: str, api_key: str | None) -> tuple[str, dict[str, str]]:
+    """Return the URL at which to ask for the status of `url`, and the headers with which a server shows all of it."""
+    from dspark.app.launcher import local_keys
+    from dspark_spark.requests import status_token
+
+    own_url, token = local_keys.find_status_token(url)
+    headers = {status_token.HEADER: token} if token else {}
+    if key := (api_key or "").strip():
+        if not key.isprintable():
+            raise UserError("--api-key: a key is one line of text")
+        headers["x-api-key"] = key.encode().decode("latin-1")  # the library sends headers as Latin-1
+    return own_url, headers
+
+
+def _server_status(url: str, api_key: str | None, *, show_url: bool) -> Status:
     from dspark.app.diagnostics import model_table, pool_table, replica_status
 
     recorded_servers = servers.find_servers(url)
     ready_server = next(
         (instance for instance in recorded_servers if instance.is_running() and instance.is_ready()), None
     )
-    facts_with_replicas = replica_status.fetch(ready_server.folder, ready_server.record.url) if ready_server else None
+    own_url, headers = _find_status_access(url, api_key)
+    facts_with_replicas = replica_status.fetch(ready_server.folder, own_url, headers) if ready_server else None
     view = replica_status if facts_with_replicas else pool_table
     try:
-        facts = facts_with_replicas or pool_table.fetch(url)
+        facts = facts_with_replicas or pool_table.fetch(own_url, headers)
+    except pool_table.NeedsKeyError:
+        raise
     except UserError:
         newest_server = recorded_servers[-1] if recorded_servers else None
         if newest_server and not newest_server.is_locked() and newest_server.log.exists():
@@ -314,8 +337,6 @@ def _server_status(url: str, *, show_url: bool) -> Status:
         raise
     if "models" in facts:
         view = model_table
-        if ready_server:
-            model_table.add_names(facts, ready_server.folder)
     lines = [view.render(facts)]
     if show_url:
         running_servers = registry.running()

@@ -39,6 +39,7 @@ from dspark.errors import UserError
 from dspark.process.files import temporary_folder
 from dspark.process.memory import garbage
 from dspark_proto.transports.settings_files import SettingsFile
+from dspark_spark.requests import status_token
 
 logger = logging.getLogger(__name__)
 
@@ -92,6 +93,7 @@ class ReplicaServer:
         unused_folder = state.ClusterFolder(f"_{layout.cluster.name}")  # the children write to this process's output
         self._shared = ClusterContext({local_cluster.HOST: link}, unused_folder, _log, log=lambda role, line: None)
         self._shared.remedy = "restart the server"
+        self._shared.router_secret = status_token.read_secret()  # so the token in this server's record fits them all
         *self._replicas, router = [add_runner(replica, layout, self._shared) for replica in layout.cluster.replicas]
         assert isinstance(router, RouterRunner)
         self._router = router

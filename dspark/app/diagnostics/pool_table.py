@@ -22,17 +22,30 @@ _LEGENDS = {
 }
 
 
-def fetch(url: str, timeout_s: float = 2.0) -> dict[str, Any]:
-    """Return the facts from /ready, which needs no API key, and whether the server is `ready`. Raises UserError."""
+class NeedsKeyError(UserError):
+    """A dspark server answers, but tells this client only its status."""
+
+
+def fetch(url: str, headers: Mapping[str, str] | None = None, timeout_s: float = 2.0) -> dict[str, Any]:
+    """Return the facts from /ready, and whether the server is `ready`. Raises UserError.
+
+    If the server has API keys, `headers` must have one of them, or its status token.
+    """
     try:
         # A 503 describes the engine too.
-        with http_client.request(f"{http_client.to_base_url(url)}/ready", timeout_s=timeout_s) as response:
-            return {**json.load(response)["engine"], "ready": response.status == 200}
+        ready_url = f"{http_client.to_base_url(url)}/ready"
+        with http_client.request(ready_url, headers=headers, timeout_s=timeout_s) as response:
+            answer = json.load(response)
+            if "WWW-Authenticate" not in response.headers:
+                return {**answer["engine"], "ready": response.status == 200}
+            status_word = escape_line(str(answer["status"]))
     except OSError as error:
         remedy = "start `dspark serve`, or give the URL of a running endpoint"
         raise UserError(f"{url}: {error}: {remedy}") from None
     except HTTPException, ValueError, KeyError, TypeError:
         raise UserError(f"{url} is not a dspark endpoint: give the URL of its ready line") from None
+    remedy = "give a valid one with --api-key or DSPARK_API_KEY"
+    raise NeedsKeyError(f"{url} is {status_word}, and shows more only with an API key: {remedy}")
 
 
 def is_healthy(facts: Mapping[str, Any]) -> bool:
@@ -75,8 +88,8 @@ def render(facts: Mapping[str, Any]) -> str:
 
 
 def describe_prefills(facts: Mapping[str, Any]) -> list[str]:
-    """Return a line for each long prefill that is under way. /ready rounds their counts."""
-    return [f"prefill: about {PrefillProgress.from_json(fields).describe()}" for fields in facts.get("prefills", ())]
+    """Return a line for each long prefill that is under way."""
+    return [f"prefill: {PrefillProgress.from_json(fields).describe()}" for fields in facts.get("prefills", ())]
 
 
 def _describe_embedding_model(facts: Mapping[str, Any]) -> str:

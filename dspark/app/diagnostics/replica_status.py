@@ -27,23 +27,25 @@ def publish(folder: Path, urls: Sequence[str | None]) -> None:
         shared_files.replace_text(folder / REPLICAS_FILE, json.dumps(urls))
 
 
-def fetch(folder: Path, url: str) -> dict[str, Any] | None:
+def fetch(folder: Path, url: str, headers: Mapping[str, str]) -> dict[str, Any] | None:
     """Return the facts of the endpoint at `url`, with its `replicas`. Return None if the server has no replicas."""
     try:
         replica_urls = json.loads((folder / REPLICAS_FILE).read_bytes())
     except OSError, ValueError:
         return None
-    facts = fetch_facts(url) | {"replicas": [fetch_facts(replica_url) for replica_url in replica_urls]}
+    facts = fetch_facts(url, headers) | {
+        "replicas": [fetch_facts(replica_url, headers) for replica_url in replica_urls]
+    }
     with suppress(OSError):  # the router is starting
         facts["waiting_requests"] = control.read_status(str(folder))["waiting_requests"]
     return facts
 
 
-def fetch_facts(url: str | None) -> dict[str, Any]:
+def fetch_facts(url: str | None, headers: Mapping[str, str]) -> dict[str, Any]:
     """Return the facts of the /ready route at `url`. If that does not answer, they only say that it is not ready."""
     if url:
         with suppress(UserError):
-            return pool_table.fetch(url) | {"url": url}
+            return pool_table.fetch(url, headers) | {"url": url}
     return {"ready": False, "url": url}
 
 

@@ -10,7 +10,7 @@ Invariants:
   another process that has been given the same process id.
 - In a shared home, a server of another machine or container does not count as running. Its loopback URL may belong to
   any other program here, which must not get its API key.
-- A record holds no API key.
+- A record holds no API key. Its folder is private, because it holds the status token.
 """
 
 import json
@@ -18,7 +18,7 @@ import os
 import shutil
 import time
 from contextlib import suppress
-from dataclasses import asdict, dataclass, fields
+from dataclasses import asdict, dataclass, field, fields
 from pathlib import Path
 
 from msgspec import Struct
@@ -57,6 +57,8 @@ class InstanceRecord:
     """Whether it loads models on request. Its `target` is then `SEVERAL_MODELS`."""
     models_dir: str | None = None
     """The absolute path of its --models-dir, in which a chat finds the files of its model."""
+    status_token: str = field(default="", repr=False)
+    """What `dspark status` sends to `url` in place of an API key."""
 
 
 class ServerInstance(Struct, frozen=True):
@@ -128,7 +130,7 @@ def list_recorded_servers() -> list[ServerInstance]:
         folders = sorted(_servers_root().iterdir())
     except OSError, RuntimeError:
         return []
-    field_names = {field.name for field in fields(InstanceRecord)}
+    field_names = {record_field.name for record_field in fields(InstanceRecord)}
     instances = []
     for folder in folders:
         with suppress(OSError, ValueError, TypeError):  # it is being written or removed

@@ -420,6 +420,8 @@ def _inspect_key_file(flag: str, name: str, salt: str, kind: str) -> Facts:
 def _inspect_metrics_keys(path: Path) -> Facts:
     """Check a worker's API keys. They guard only its metrics, so it starts without them, and hashes are enough."""
     try:
+        if not path.is_file():
+            raise UserError(NO_SUCH_FILE)
         read_api_keys(path)
     except UserError as error:
         return {"warning": f"its workers may answer only /health and /ready: {error}"}

@@ -27,10 +27,10 @@ def try_connect(address: str, port: int) -> str:
         return str(connection.getsockname()[0])
 
 
-def http_get(url: str, route: str, timeout_s: float) -> tuple[int, Any]:
+def http_get(url: str, route: str, timeout_s: float, headers: dict[str, str] | None = None) -> tuple[int, Any]:
     """Return the status and JSON body of a route. The status is 0 if no answer comes."""
     try:
-        return _request(url, route, timeout_s, {})
+        return _request(url, route, timeout_s, headers or {})
     except OSError, http.client.HTTPException:
         return 0, {}
 

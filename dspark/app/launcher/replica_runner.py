@@ -26,7 +26,7 @@ from dspark.errors import GroupBrokenError, UserError
 from dspark.models.identity import ModelIdentity, describe_difference
 from dspark.process.access import secret_files
 from dspark.process.children.restart import FailureHistory, RestartPolicy
-from dspark_spark.requests import router_protocol
+from dspark_spark.requests import router_protocol, status_token
 
 PROBE_INTERVAL_S = 0.5
 RECONNECT_S = 2.0
@@ -74,6 +74,12 @@ class ClusterContext:
         if replica.service.kind not in (SPARK, ROUTER):
             return command
         return RoleCommand(command.argv, command.env | {router_protocol.SECRET_VARIABLE: self.router_secret})
+
+    def make_probe_headers(self, replica: ReplicaSpec) -> dict[str, str]:
+        """Return the headers with which a router or a verifier shows the whole of its /ready."""
+        if replica.service.kind not in (SPARK, ROUTER):
+            return {}
+        return {status_token.HEADER: status_token.derive(self.router_secret)}
 
 
 class ReplicaRunner:
@@ -283,7 +289,8 @@ class ReplicaRunner:
     async def _probe(self, route: str, timeout_s: float) -> int:
         """Return the HTTP status of a route, or 0 if no answer comes."""
         url = self.layout.url(self.replica)
-        status, body = await self._rank_0_link.call("look", url=url, route=route, timeout_s=timeout_s)
+        headers = self._shared.make_probe_headers(self.replica)
+        status, body = await self._rank_0_link.call("look", url=url, route=route, timeout_s=timeout_s, headers=headers)
         self.engine = body.get("engine", self.engine)
         return int(status)
 

@@ -67,6 +67,7 @@ class ClusterFolder:
         self.name = name
         self.path = state_root() / name
         self.lock_file = self.path / "launcher.lock"
+        self.status_token_file = self.path / "status-token"
 
     def claim(self) -> IO[bytes]:
         """Become the cluster's only launcher. Raises UserError."""

@@ -33,6 +33,8 @@ from dspark.app.launcher.replica_runner import ClusterContext, ReplicaRunner, ad
 from dspark.app.launcher.rolling import SupervisedRollout
 from dspark.app.launcher.router_runner import add_runner, find_routers
 from dspark.errors import UserError
+from dspark.process.access import secret_files
+from dspark_spark.requests import status_token
 
 # The exit codes of `dspark launch`.
 FAILED = 1
@@ -86,6 +88,8 @@ class ClusterSupervisor:
         self._read_file = read_file
         self._links = {name: HostLink(host, backend) for name, host in self._cluster.hosts.items()}
         self._shared = ClusterContext(self._links, folder, self._say, folder.append)
+        with suppress(OSError):  # only `dspark status URL` reads it, which then asks for an API key
+            secret_files.replace(folder.status_token_file, status_token.derive(self._shared.router_secret))
         self._rollout: _RolloutRequest | None = None
         self._rollout_error = ""
         self._differences: list[str] = []

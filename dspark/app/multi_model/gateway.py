@@ -8,8 +8,6 @@ from contextlib import suppress
 from pathlib import Path
 
 from dspark.app import interrupts
-from dspark.app.diagnostics import model_table
-from dspark.app.instances import registry
 from dspark.app.multi_model import announcement, cards, routes
 from dspark.app.multi_model.catalog import ModelCatalog
 from dspark.app.multi_model.discovery import ModelDiscovery, OfferedModel
@@ -36,11 +34,8 @@ def serve(
     """Serve at `endpoint`. Each model server repeats the command's `arguments`, and inherits the settings `files`."""
 
     def start_server(model: OfferedModel) -> ModelServer:
-        if instance:
-            model_table.publish_names(instance.folder, list(pool.models))
         return ModelServer(model, server_arguments(arguments, model, answers_folder), files, load_deadline_s)
 
-    instance = registry.find_this_server()
     http = endpoint.http
     endpoints.check_sampling_options(http.generation_config, http.override_generation_config)
     if answers_folder:  # create it privately now. As the implicit parent of a model's folder, it would be public.

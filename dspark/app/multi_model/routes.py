@@ -182,9 +182,8 @@ class _GatewayRoutes:
             return await self.forward_if_loaded(request)
         answers = await self._fetch_from_loaded("/ready", PROBE_TIMEOUT_S)
         engines = {name: json.loads(answer).get("engine") for name, answer in answers.items()}
-        hides_names = self.settings.asks_for_key  # this route needs no key
         models = [
-            {"name": None if hides_names else name, "status": describe_status(model), "engine": engines.get(name)}
+            {"name": name, "status": describe_status(model), "engine": engines.get(name)}
             for name, model in self.pool.models.items()
         ]
         return json_response({"status": "ready", "engine": {"models": models}})

@@ -11,6 +11,7 @@ from dspark.app.roles.request import ServeRequest
 from dspark.app.serving import endpoints, ports
 from dspark.errors import UserError
 from dspark.startup.settings import JoiningOptions
+from dspark_spark.requests import status_token
 
 
 def register(request: ServeRequest, endpoint: endpoints.BoundEndpoint, target: str | None) -> endpoints.BoundEndpoint:
@@ -34,6 +35,7 @@ def register(request: ServeRequest, endpoint: endpoints.BoundEndpoint, target: s
         has_key_from_variable=endpoints.has_key_from_variable(http),
         process_identity=system.identify_process(os.getpid()) or "",
         shutdown_timeout_s=http.shutdown_timeout,
+        status_token=status_token.for_this_process(),
     )
     mark_ready = request.context.with_resource(lifetime.registered(record, request.options.background_folder))
     return replace(endpoint, on_ready=mark_ready)

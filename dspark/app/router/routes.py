@@ -27,7 +27,8 @@ from dspark.app.router.tickets import read_ticket
 from dspark_spark.http.admission import DECISION_PATHS, GENERATING_PATHS, RERANK_PATHS
 from dspark_spark.http.app import guarded_app
 from dspark_spark.http.body import MediaHandling, read_body, read_json
-from dspark_spark.http.middleware import REQUEST_ID_HEADER, access_record, guard_metrics_port
+from dspark_spark.http.key_guard import guard_metrics_port
+from dspark_spark.http.middleware import REQUEST_ID_HEADER, access_record
 from dspark_spark.http.missing_routes import OLLAMA_PREFIX, answer_missing_route
 from dspark_spark.http.settings import EndpointSettings
 from dspark_spark.monitoring.metrics import CONTENT_TYPE

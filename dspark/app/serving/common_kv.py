@@ -29,6 +29,7 @@ from dspark.models.identity import WEIGHTS
 from dspark.process import http_client
 from dspark.startup.request import AUTO, given_or
 from dspark.startup.settings import ModelOptions
+from dspark_spark.requests import status_token
 
 if TYPE_CHECKING:
     from dspark.startup.pair import ModelPair
@@ -152,9 +153,10 @@ def plan_like_peers(
 
 def _ask_peers(urls: Iterable[str], pair: ModelPair) -> KvSettings | None:
     """Return the settings of the first replica that serves the same weights."""
+    headers = {status_token.HEADER: status_token.for_this_process()}
     for url in urls:
         with suppress(OSError, HTTPException, ValueError, KeyError, TypeError):  # it is down, or no dspark verifier
-            with http_client.request(f"{url}/ready", timeout_s=PEER_TIMEOUT_S) as answer:
+            with http_client.request(f"{url}/ready", headers=headers, timeout_s=PEER_TIMEOUT_S) as answer:
                 facts = json.load(answer)["engine"]
             if facts[WEIGHTS.fact] == _digest_weights(pair):
                 return KvSettings.of(facts)

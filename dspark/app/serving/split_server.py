@@ -292,8 +292,8 @@ def open_placeholder(endpoint: BoundEndpoint, *, what: str, restarts: bool) -> P
     """Return a placeholder for the endpoint's port, which listens only once it has a reason to show."""
     return PlaceholderServer(
         endpoint.sockets,
+        endpoint.http,
         restarts=restarts,
-        origins=endpoint.http.allowed_origins or (),
         what=what,
         before_listening=lambda: ports.allow_restart(endpoint.sockets),
     )

@@ -10,8 +10,7 @@ _TRAINING_FOLDER = "checkpoint"
 def label_drafter(location: str, draft_identity: str) -> str:
     """Return a label such as `my-drafter@3fa9c1`, which is the same on every host.
 
-    The suffix is the end of the drafter's hash, and tells apart two checkpoints at the same path. The label omits the
-    full path, because /ready shows it without an API key.
+    The suffix is the end of the drafter's hash, and tells apart two checkpoints at the same path.
     """
     path = PureWindowsPath(location)  # it splits at both kinds of slash
     if hub_folder := next((part for part in path.parts if part.startswith(_HUB_FOLDER_PREFIX)), None):

@@ -147,7 +147,7 @@ class EngineBridge:
         if (outage := self._runner.outage) is not None:
             state["outage"] = outage
         if prefills := self._runner.slow_prefills:
-            state["prefills"] = [asdict(progress.coarsen()) for progress in prefills]  # /ready needs no API key
+            state["prefills"] = [asdict(progress) for progress in prefills]
         facts = {**self._facts, "max_context": self.max_context}
         load = self._runner.metrics.describe_load() | {"slots": self._runner.settings.slots}
         return {**facts, **state, "load": load}

@@ -12,7 +12,6 @@ from starlette.requests import ClientDisconnect
 from starlette.routing import Route
 
 from dspark.images.interface import ImageEncoder, NoImageEncoder
-from dspark.process.access.api_keys import KeyFile, key_digests
 from dspark.process.access.origins import origin_pattern
 from dspark_spark.chat.format_detection import detect_chat_format
 from dspark_spark.chat.media import ONLY_TEXT_MODEL
@@ -27,9 +26,10 @@ from dspark_spark.http.hosts import HostGuard, RebindingGuard
 from dspark_spark.http.image_intake import ImageIntake
 from dspark_spark.http.infill.fim_tokens import find_fim_tokens
 from dspark_spark.http.journal import JournalIntake
+from dspark_spark.http.key_guard import HEALTH_PATHS, ApiKeyGuard, ApiKeys, list_open_paths
 from dspark_spark.http.labels import LabelReader
 from dspark_spark.http.limits import RequestLimits
-from dspark_spark.http.middleware import ApiKeyGuard, RequestEnvelope, paths_without_key
+from dspark_spark.http.middleware import RequestEnvelope
 from dspark_spark.http.missing_routes import answer_missing_route
 from dspark_spark.http.openapi import ApiDocs
 from dspark_spark.http.rerank.decoder import DecoderReranker
@@ -135,9 +135,14 @@ def _middleware(settings: EndpointSettings) -> list[Middleware]:
     if origins:
         stack = [Middleware(OriginHeaders, origins=origins), *stack, Middleware(CorsPreflights, origins=origins)]
     if settings.asks_for_key:
-        key_file = KeyFile(settings.http.api_key_file) if settings.http.api_key_file else None
-        keys = key_digests(settings.http.api_key or ())
-        stack.append(Middleware(ApiKeyGuard, file=key_file, keys=keys, open_paths=paths_without_key(settings)))
+        key_guard = Middleware(
+            ApiKeyGuard,
+            keys=ApiKeys(settings.http),
+            open_paths=list_open_paths(settings.http),
+            health_paths=HEALTH_PATHS,
+            router_secret=settings.router_secret,
+        )
+        stack.append(key_guard)
     if settings.router_secret:
         stack.append(Middleware(JournalIntake, secret=settings.router_secret, identify_model=settings.identify_model))
     return [

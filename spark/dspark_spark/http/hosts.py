@@ -13,9 +13,9 @@ from fnmatch import fnmatchcase
 from starlette.datastructures import Headers
 from starlette.types import ASGIApp, Receive, Scope, Send
 
+from dspark_spark.http.key_guard import HEALTH_PATHS
 from dspark_spark.requests.errors import ApiError, clip
 
-_PROBE_PATHS = ("/health", "/ready")
 _PRIVATE_NAMES = ("localhost", "*.localhost", "*.internal")
 """Names that nobody can register. Containers reach their host by a name such as `host.docker.internal`."""
 _FORWARDING_HEADERS = ("forwarded", "x-forwarded-for", "x-forwarded-host", "x-forwarded-proto", "x-real-ip")
@@ -30,7 +30,7 @@ class HostGuard:
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         handler = self._app
-        if scope["type"] == "http" and scope["path"] not in _PROBE_PATHS:
+        if scope["type"] == "http" and scope["path"] not in HEALTH_PATHS:
             host = _normalize_host(Headers(scope=scope).get("host", ""))
             if not self._is_allowed(host, scope):
                 message = (

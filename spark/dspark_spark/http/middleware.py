@@ -1,4 +1,4 @@
-"""The middleware that gives each request its id, its access log line and a last-resort error, and checks its API key.
+"""The middleware that gives each request its id, its access log line and a last-resort error.
 
 It is plain ASGI, because Starlette's BaseHTTPMiddleware would put a queue between a stream and its client. Every answer
 has an `x-request-id`, and a client's own id is echoed only if it is short and plain ASCII.
@@ -17,18 +17,13 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from dspark.models import identity
 from dspark.models.identity import ModelIdentity
-from dspark.process.access.api_keys import NO_VALID_KEY, KeyFile, find_accepted_digest, key_digests
 from dspark.process.output import logs
-from dspark_spark import page_files
-from dspark_spark.http.settings import EndpointSettings
 from dspark_spark.requests.errors import ANTHROPIC_PATH, ApiError, clip
 from dspark_spark.requests.paths import normalize_path
 
 logger = logging.getLogger("dspark_spark.http.access")
 
 REQUEST_ID_HEADER = "x-request-id"
-OPEN_PATHS = frozenset({"/health", "/ready", "/docs", "/openapi.json", *page_files.FILES})
-"""The paths that need no API key: those for load balancers, the docs, and the static files of the web chat."""
 
 _PLAIN_ID = re.compile(r"[A-Za-z0-9._:-]{1,128}")
 
@@ -99,42 +94,3 @@ def _request_id(client_id: str | None) -> str:
     if client_id is not None and _PLAIN_ID.fullmatch(client_id):
         return client_id
     return f"req-{uuid.uuid4().hex}"
-
-
-def paths_without_key(settings: EndpointSettings) -> frozenset[str]:
-    return OPEN_PATHS | {"/metrics"} if settings.http.public_metrics else OPEN_PATHS
-
-
-class ApiKeyGuard:
-    """Middleware that answers 401 outside `open_paths`, unless a bearer token or `x-api-key` has a valid key."""
-
-    def __init__(
-        self, app: ASGIApp, file: KeyFile | None, keys: tuple[bytes, ...], open_paths: frozenset[str] = OPEN_PATHS
-    ) -> None:
-        self._app = app
-        self._file = file
-        self._keys = keys
-        self._open_paths = open_paths
-
-    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        if scope["type"] == "http" and scope["path"] not in self._open_paths:
-            accepted_digests = self._keys + (self._file.digests() if self._file else ())
-            key_digest = find_accepted_digest(Headers(scope=scope).get, accepted_digests)
-            if key_digest is None:
-                await _unauthorized().response()(scope, receive, send)
-                return
-            access_record(scope)["key"] = key_digest.hex()[:12]
-        await self._app(scope, receive, send)
-
-
-def guard_metrics_port(app: ASGIApp, settings: EndpointSettings) -> ASGIApp:
-    """Make a second port, which serves only metrics, ask for the keys that the endpoint's /metrics asks for."""
-    http = settings.http
-    if http.public_metrics or not settings.asks_for_key:
-        return app
-    key_file = KeyFile(http.api_key_file) if http.api_key_file else None
-    return ApiKeyGuard(app, key_file, key_digests(http.api_key or ()), open_paths=frozenset())
-
-
-def _unauthorized() -> ApiError:
-    return ApiError(401, NO_VALID_KEY, code="invalid_api_key", headers={"WWW-Authenticate": "Bearer"})

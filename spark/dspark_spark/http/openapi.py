@@ -21,7 +21,7 @@ from dspark_spark.http.decisions.request import DecisionRequest, SystemOneReques
 from dspark_spark.http.docs_page import docs_page
 from dspark_spark.http.infill.reply import Infill
 from dspark_spark.http.infill.request import InfillRequest
-from dspark_spark.http.middleware import paths_without_key
+from dspark_spark.http.key_guard import HEALTH_PATHS, list_open_paths
 from dspark_spark.http.rerank.reply import RankedText, Ranking, ScoreList
 from dspark_spark.http.rerank.request import RerankRequest, ScoreRequest
 from dspark_spark.http.responses.objects import ResponseObject
@@ -145,7 +145,7 @@ class ApiDocs:
         for route, route_schema, answer in zip(self._routes, route_schemas, answers, strict=True):
             error_schema = messages_error if route.path.startswith(ANTHROPIC_PATH) else error
             operation = _operation(route, route_schema, answer, error_schema)
-            if self._settings.asks_for_key and route.path not in paths_without_key(self._settings):
+            if self._settings.asks_for_key and route.path not in HEALTH_PATHS | list_open_paths(self._settings.http):
                 operation["security"] = [{"key": []}, {"x-api-key": []}]
             paths[route.path_format] = {"post" if route_schema.request else "get": operation}
         return {

@@ -6,12 +6,14 @@ which is a llama.cpp RPC server that computes offloaded layers.
 
 import socket
 import threading
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 
 from starlette.types import ASGIApp, Receive, Scope, Send
 
 from dspark.process.access.origins import origin_pattern
+from dspark.startup.settings import HttpOptions
 from dspark_spark.http.cross_origin import CorsPreflights, OriginHeaders
+from dspark_spark.http.key_guard import HEALTH_PATHS, ApiKeyGuard, ApiKeys, list_open_paths
 from dspark_spark.http.server import EndpointServer
 from dspark_spark.requests.errors import json_response, unavailable
 
@@ -20,15 +22,15 @@ class PlaceholderServer:
     """A placeholder server, which runs in its own thread from `start` to `stop`.
 
     `what` names the part that is down. `restarts` says that dspark restarts that part itself. /health then stays 200,
-    so that no supervisor restarts the process. `origins` holds the values of `--allowed-origins`.
+    so that no supervisor restarts the process. `http` has the API keys and the allowed origins.
     """
 
     def __init__(
         self,
         sockets: list[socket.socket],
+        http: HttpOptions,
         *,
         restarts: bool,
-        origins: Iterable[str] = (),
         what: str = "the group of ranks",
         before_listening: Callable[[], None] = lambda: None,
     ) -> None:
@@ -40,8 +42,11 @@ class PlaceholderServer:
         self._thread: threading.Thread | None = None
         self.is_serving = False
         self._app: ASGIApp = self._answer
-        if allowed_origins := origin_pattern(origins):
-            self._app = OriginHeaders(CorsPreflights(self._answer, allowed_origins), allowed_origins)
+        if http.api_key or http.api_key_file:
+            # No path is open here, because every answer has the reason, which names hosts and paired machines.
+            self._app = ApiKeyGuard(self._app, ApiKeys(http), health_paths=HEALTH_PATHS | list_open_paths(http))
+        if allowed_origins := origin_pattern(http.allowed_origins or ()):
+            self._app = OriginHeaders(CorsPreflights(self._app, allowed_origins), allowed_origins)
 
     def start(self, reason: str) -> None:
         """Answer 503 with `reason` from now on. If the server is already running, only the reason changes."""

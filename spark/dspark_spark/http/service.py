@@ -155,7 +155,7 @@ class StatusRoutes(ABC):
         return json_response({"status": "ok"})
 
     async def ready(self, request: Request) -> Response:
-        """200 when a request would be served now; both answers describe the engine."""
+        """200 when a request would be served now; both answers describe the engine, unless an API key is missing."""
         # `dspark router` adds this replica's share of its queue for the metrics, and is told which model is served.
         router_fields: dict[str, object] = {}
         if find_journal(request.scope) and (queue := request.headers.get(router_protocol.QUEUE_HEADER.decode())):

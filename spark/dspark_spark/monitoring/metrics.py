@@ -284,10 +284,7 @@ class ServerMetrics:
         self._e2e_latency.observe(seconds)
 
     def describe_load(self) -> dict[str, float]:
-        """Return the load and the prefix cache's hit rate, for a router and for `dspark status`.
-
-        Anybody may read them without a key, so they are too coarse to tell the exact length of a prompt.
-        """
+        """Return the load and the prefix cache's hit rate, for a router and for `dspark status`, rounded."""
         computed_tokens = _value(self._prefix_queries) - _value(self._prefix_hits)
         prefill_s_per_token = self._first_token_sum_s / computed_tokens if computed_tokens > 0 else 0
         return {

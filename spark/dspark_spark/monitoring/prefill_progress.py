@@ -3,12 +3,8 @@
 The recomputation after a preemption counts as a prefill too. Its `total` includes the tokens that were generated.
 """
 
-import math
 from collections.abc import Mapping
-from copy import replace
 from dataclasses import dataclass
-
-COARSE_STEP_TOKENS = 100
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,16 +28,6 @@ class PrefillProgress:
     @property
     def is_complete(self) -> bool:
         return self.processed >= self.total
-
-    def coarsen(self) -> PrefillProgress:
-        """Return the progress in whole hundreds of tokens, which do not tell the exact length of a prompt."""
-        step = COARSE_STEP_TOKENS
-        return replace(
-            self,
-            total=math.ceil(self.total / step) * step,
-            cache=self.cache // step * step,
-            processed=self.processed // step * step,
-        )
 
     def describe(self) -> str:
         """Return the counts and the speed, in words that fit into a line of 80 columns."""

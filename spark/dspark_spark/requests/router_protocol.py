@@ -7,6 +7,7 @@ secret in the environment variable `SECRET_VARIABLE`.
 that they derive from the secret. So a replica needs no second port, and direct clients still speak plain HTTP.
 
 **Load.** The router reads `engine.load` in the replica's /ready, and sends `QUEUE_HEADER` with that request.
+That header and the secret together stand in for an API key there.
 
 **Identity.** A replica reports the model name in `TARGET_VARIABLE`, if that is set, with its model's identity and its
 start time. The router then checks that all replicas with that name have the same identity.

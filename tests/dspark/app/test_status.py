@@ -100,7 +100,7 @@ def serving(monkeypatch, *looks):
     """Returns the URLs that were asked. None is a server that does not answer; after the last look comes Ctrl-C."""
     asked, rest = [], list(looks)
 
-    def fetch(url):
+    def fetch(url, headers=None):
         asked.append(url)
         if not rest:
             raise KeyboardInterrupt

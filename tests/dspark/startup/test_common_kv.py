@@ -12,6 +12,7 @@ from dspark.errors import UserError
 from dspark.process.memory import host_memory
 from dspark.random_models.tiny_pair import write_target
 from dspark.startup.settings import ModelOptions
+from dspark_spark.requests import router_protocol, status_token
 
 MIB = 1 << 20
 MODEL_TOKENS = 131_072
@@ -67,7 +68,10 @@ def test_without_a_launcher_the_first_peer_with_the_same_weights_decides(resolve
     digest = resolve(4096).pair.engine.source.weights_digest()
     peers = {"http://old/ready": ("other weights", 2048), "http://new/ready": (digest, 4096)}
 
-    def request(url, timeout_s):
+    monkeypatch.setenv(router_protocol.SECRET_VARIABLE, "shared")
+
+    def request(url, headers, timeout_s):
+        assert headers == {status_token.HEADER: status_token.derive("shared")}
         if url not in peers:
             raise ConnectionRefusedError
         facts = {"weights_digest": peers[url][0], "max_context": peers[url][1], "kv_cache_dtype": "auto"}

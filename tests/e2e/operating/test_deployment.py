@@ -55,7 +55,9 @@ def test_worker_trace_and_answer_count_the_same_rounds(deployment, answer):
 
 def test_version_status_and_check_name_the_same_worker(deployment, packed_pair):
     own = httpx.get(f"{deployment.worker_url}/version").json()
-    facts = pool_table.fetch(deployment.url)
+    facts = pool_table.fetch(deployment.url, {"authorization": deployment.client.headers["authorization"]})
+    with pytest.raises(UserError, match="is ready, and shows more only with an API key: give"):
+        pool_table.fetch(deployment.url)
     models = ["--target", packed_pair.target, "--drafter", packed_pair.drafter]
     code, checked = dspark("check", deployment.address, "--json", "--timeout", 60, *models)
     assert (code, checked["epoch"], facts["workers"][0]["epoch"]) == (0, own["epoch"], own["epoch"])

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from dspark_spark.http.middleware import OPEN_PATHS
+from dspark_spark.http.key_guard import STATIC_PATHS
 from dspark_spark.page_files import FILES, FOLDER
 
 
@@ -17,7 +17,7 @@ def test_what_the_page_refers_to_is_served_without_a_key():
     assert imports
     assert fonts
     needed = {f"/ui/{name}" for name in imports} | {f"/ui/katex/{name}" for name in fonts}
-    assert needed <= FILES.keys() <= OPEN_PATHS
+    assert needed <= FILES.keys() <= STATIC_PATHS
 
 
 def test_served_files_and_licences_ship():

@@ -108,8 +108,8 @@ def test_status_shows_a_slow_prefill_in_round_numbers_until_it_is_cancelled(rig,
     reader = rig.ask(list(range(1, 241)), name="long")
     rig.turns(4)
     assert rig.engine.core.prefills.list_slow(now_s=0.9) == []
-    assert bridge.describe()["prefills"] == [{"total": 300, "cache": 0, "processed": 100, "time_ms": 4000}]
-    assert "prefill: about 100 of 300 prompt tokens (33%), 0 cached" in pool_table.render(bridge.describe())
+    assert bridge.describe()["prefills"] == [{"total": 240, "cache": 0, "processed": 128, "time_ms": 4000}]
+    assert "prefill: 128 of 240 prompt tokens (53%), 0 cached" in pool_table.render(bridge.describe())
 
     rig.engine.cancel("long")
     rig.finish(reader)

@@ -94,7 +94,7 @@ def test_closed_by_default(values):
 def test_the_page_learns_that_the_group_is_down():
     with socket.create_server(("127.0.0.1", 0)) as listener, httpx.Client(trust_env=False, timeout=60) as http:
         stand_in, url = (
-            PlaceholderServer([listener], restarts=True, origins=[PAGE]),
+            PlaceholderServer([listener], HttpOptions(allowed_origins=[PAGE]), restarts=True),
             f"http://127.0.0.1:{listener.getsockname()[1]}/",
         )
         stand_in.start("a rank is lost")

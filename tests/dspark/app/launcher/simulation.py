@@ -191,7 +191,7 @@ class Host:
             await self.router_drained.wait()
         role.end()
 
-    async def _look(self, url, route, timeout_s):
+    async def _look(self, url, route, timeout_s, headers):
         role = self.role_at(int(url.rpartition(":")[2]))
         return (200, {"engine": {"weights_digest": role.weights}}) if role and self.loaded.is_set() else (0, {})
 

@@ -67,6 +67,7 @@ def test_a_pool_s_metrics_take_the_keys_of_its_group(parse, group, pool, expecte
 def test_a_worker_s_host_without_the_key_file_passes_preflight_with_a_warning(tmp_path):
     facts = inspection._inspect_key_file("--api-key-file", str(tmp_path / "missing"), "salt", "worker")
     assert "only /health and /ready" in facts["warning"]
+    assert str(tmp_path) not in facts["warning"]  # the name may be the key itself by mistake
 
 
 @pytest.mark.parametrize(

@@ -124,7 +124,9 @@ def test_keys_guard_both_ports_and_share_no_cache(server):
     answers = [complete(server, "first", key, prompt="private " * 40).json() for key in ("one", "one", "two")]
     assert [answer["usage"]["prompt_tokens_details"]["cached_tokens"] > 0 for answer in answers] == [False, True, False]
     assert complete(server, "first", "wrong").status_code == 401
-    assert "first" not in server.client.get("/ready").text
+    assert "first" in [model["name"] for model in server.client.get("/ready").json()["engine"]["models"]]
+    for path in ("/ready", "/ready?model=first"):
+        assert server.client.get(path, headers={"x-api-key": ""}).json() == {"status": "ready"}
 
     connections = find_model_server(server.process, "first").net_connections()
     (address,) = [connection.laddr for connection in connections if connection.status == psutil.CONN_LISTEN]
