@@ -69,6 +69,31 @@ def find(target: LocatedTarget) -> Mmproj | None:
     return _first_usable([projector] if projector else _find_beside_model(path, source.file.container))
 
 
+def find_for_path(model: Path) -> Mmproj | None:
+    """Return the downloaded mmproj that `find` gives a GGUF which is not Ollama's, or None."""
+    if find_snapshot(model):
+        return find_in_repository(hub.LocatedModel(model))
+    try:
+        return _first_usable(_find_beside_model(model, GgufContainer(model)))
+    except ModelConfigError:  # the model's loader explains its damage
+        return None
+
+
+def list_nearby(model: Path) -> list[Path]:
+    """Return the files among which a GGUF's mmproj is chosen. This opens none of them."""
+    files = (file for folder in list_searched_folders(model) for file in visible_files(folder, "*.gguf"))
+    return [file for file in files if _is_mmproj_name(file.name)]
+
+
+def list_searched_folders(model: Path) -> list[Path]:
+    """Return the folders that may hold a GGUF's mmproj, the nearest first."""
+    if snapshot := find_snapshot(model):
+        return [folder for folder in model.parents if folder.is_relative_to(snapshot)]
+    # A split GGUF is often in a folder that is named only after its quantisation.
+    is_in_subfolder = not _name_without_quantisation(f"{model.parent.name}.gguf")
+    return [model.parent, model.parent.parent] if is_in_subfolder else [model.parent]
+
+
 def find_in_repository(model: hub.LocatedModel) -> Mmproj | None:
     """Return the mmproj of a GGUF of the hub: from the cache, or else from the listing that `model` still has."""
     snapshot = find_snapshot(model.path)
@@ -153,13 +178,9 @@ def _name_without_variant(name: str) -> str:
 
 def _find_beside_model(model: Path, header: GgufContainer) -> Iterator[Path]:
     """Yield the mmproj files near the model that belong to it, the best first."""
-    folders = [model.parent]
-    # A split GGUF is often in a folder that is named only after its quantisation.
-    if not _name_without_quantisation(f"{model.parent.name}.gguf"):
-        folders.append(model.parent.parent)
     title = header.optional("general.name", "")
     hidden_size = header.optional(f"{header.optional('general.architecture', '')}.embedding_length", 0)
-    for folder in folders:
+    for folder in list_searched_folders(model):
         names = [file.name for file in visible_files(folder, "*.gguf")]
         nested_files = visible_files(folder, "*/*.gguf")
         names += [file.name for file in nested_files if gguf_names.is_quantisation(file.parent.name)]

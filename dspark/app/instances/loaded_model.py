@@ -6,7 +6,6 @@ keeps the model's files is no change. Nothing here asks the hub.
 """
 
 import json
-from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
@@ -37,7 +36,7 @@ def is_outdated(instance: registry.ServerInstance) -> bool:
     return has_changed and is_still_on_disk
 
 
-def _stamp_files(target: str) -> dict[str, object]:
+def _stamp_files(target: str) -> dict[str, list[int] | None]:
     from dspark.hub import model_names
 
     resolved = model_names.resolve_stored(target)
@@ -45,26 +44,30 @@ def _stamp_files(target: str) -> dict[str, object]:
     return stamp_model_files(path, resolved.name) if path else {}
 
 
-def _read_size_and_mtime(file: Path) -> list[int]:
-    status = file.stat()
-    return [status.st_size, status.st_mtime_ns]  # a list, so that it equals its copy from JSON
+def stamp_model_files(path: Path, target: str = "") -> dict[str, list[int] | None]:
+    """Return a stamp for each file that the model has on disk, and None for each optional file that it lacks."""
+    return {name: _stamp(file) for name, file in list_model_files(path, target).items()}
 
 
-def stamp_model_files(
-    path: Path, target: str = "", read_stamp: Callable[[Path], object] = _read_size_and_mtime
-) -> dict[str, object]:
-    """Return a stamp for each file that the model has on disk, and None for each optional file that it lacks.
+def list_model_files(path: Path, target: str) -> dict[str, Path]:
+    """Return the files that a model is read from, by their names. Optional files need not exist.
 
-    If `target` names an Ollama model, its manifest is stamped too, since `ollama create` may change only that file.
+    If `target` names an Ollama model, its manifest is among them, since `ollama create` may change only that file.
     """
     from dspark.hub import hub, ollama
     from dspark.models.files.weight_files import gguf_files, visible_files
 
     if path.is_dir():
         names = [*hub.METADATA_FILES, *(file.name for file in visible_files(path, "*.safetensors"))]
-        files = {name: path / name for name in names}
-    else:
-        files = {name: path.with_name(name) for name in gguf_files(path.name)}
-        if path.parent.name == "blobs" and (manifest := ollama.find_manifest_file(target)):
-            files["manifest"] = manifest
-    return {name: read_stamp(file) if file.is_file() else None for name, file in files.items()}
+        return {name: path / name for name in names}
+    files = {name: path.with_name(name) for name in gguf_files(path.name)}
+    if path.parent.name == "blobs" and (manifest := ollama.find_manifest_file(target)):
+        files["manifest"] = manifest
+    return files
+
+
+def _stamp(file: Path) -> list[int] | None:
+    if not file.is_file():
+        return None
+    status = file.stat()
+    return [status.st_size, status.st_mtime_ns]  # a list, so that it equals its copy from JSON

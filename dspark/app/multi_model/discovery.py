@@ -24,8 +24,8 @@ from contextlib import suppress
 from copy import replace
 from pathlib import Path
 
-from dspark.app.instances.loaded_model import stamp_model_files
 from dspark.app.multi_model.folder_models import FolderModels
+from dspark.app.multi_model.model_stamps import ModelStamps
 from dspark.app.multi_model.offered_model import OfferedModel as OfferedModel
 from dspark.app.multi_model.options import ModelSection, MultiModelOptions
 from dspark.app.multi_model.scan_cache import ScanCache
@@ -34,7 +34,6 @@ from dspark.errors import UserError
 from dspark.hub import model_names
 from dspark.hub.model_names import AmbiguousNameError, ModelStore, ResolvedName
 from dspark.models.engines.llama_cpp import library
-from dspark.models.files.file_cache import FileVersion
 from dspark.process.installation import addons
 from dspark.startup.model_summary import ModelSummary, summarize
 
@@ -54,12 +53,15 @@ class ModelDiscovery:
         self.sections = sections
         self.folder = FolderModels(options.models_dir.absolute()) if options.models_dir else None
         self._stores = StoreModels()
+        self._stamps = ModelStamps()
         self._summaries: ScanCache[ModelSummary] = ScanCache()
         """The summaries of the paths that sections name."""
         self._pinned_targets: dict[str, ResolvedName] = {}
         """The model that each section meant when its files were first found, by the section's name."""
         self._listed_names: dict[str, str] = {}
         """The name under which each section's model is listed, by the section's name."""
+        self._listed_hub_names: set[str] = set()
+        """The names of the models that lookups have found in the Hugging Face cache."""
         self._llama_obstacle = library.obstacle()
 
     def scan(self) -> list[OfferedModel]:
@@ -96,7 +98,7 @@ class ModelDiscovery:
         stamped_models = []
         for model in self._find_without_stamps(name):
             with suppress(OSError):  # it has just been deleted, or this user may not read it
-                stamps = None if model.is_refused else stamp_model_files(model.path, model.target, FileVersion.of)
+                stamps = None if model.is_refused else self._stamps.read(model)
                 stamped_models.append(replace(model, stamps=stamps))
         return stamped_models
 
@@ -166,8 +168,7 @@ class ModelDiscovery:
     def _find_in_stores(self, name: str) -> list[OfferedModel]:
         """Return the model that `model_names` gives this name. It is refused if it has not been downloaded."""
         try:
-            resolved = model_names.resolve_requested(name)
-            store_model = self._stores.find(resolved)
+            resolved, store_model = self._resolve_in_stores(name)
         except AmbiguousNameError:
             raise
         except UserError, OSError:  # such as the address of a data set
@@ -181,10 +182,23 @@ class ModelDiscovery:
             return [OfferedModel(resolved.name, resolved.name, Path(), summary=ModelSummary(refusal=refusal))]
         return []
 
+    def _resolve_in_stores(self, name: str) -> tuple[ResolvedName, OfferedModel | None]:
+        """Return what a name stands for, and its model if that is downloaded. Raises UserError and OSError."""
+        # Resolving takes milliseconds, and a listed name stands for the model that is listed under it.
+        if name in self._listed_hub_names:
+            resolved = ResolvedName(name, ModelStore.HUB)
+            if (model := self._stores.find(resolved)) and model.name == name:
+                return resolved, model
+        resolved = model_names.resolve_requested(name)
+        model = self._stores.find(resolved)
+        if model and resolved.store is ModelStore.HUB:
+            self._listed_hub_names.add(model.name)
+        return resolved, model
+
     def _find_stored(self, name: str) -> OfferedModel | None:
         """Return the model that --all-models offers for this name, or None."""
         with suppress(UserError, OSError):
-            return self._stores.find(model_names.resolve_requested(name)) if self.options.all_models else None
+            return self._resolve_in_stores(name)[1] if self.options.all_models else None
         return None
 
     def _add_store_model_of_same_name(self, name: str, folder_models: list[OfferedModel]) -> list[OfferedModel]:

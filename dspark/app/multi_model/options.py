@@ -55,6 +55,7 @@ class ModelSection:
     aliases: Sequence[str] = ()
     answers_folder: str | None = None
     pooling: str | None = None
+    mmproj: str | None = None
 
 
 ACCESS_OPTIONS = (
@@ -115,7 +116,8 @@ def read_sections(context: typer.Context, speculative: str) -> list[ModelSection
             raise section.error(str(error)) from None
         aliases = values.get("served_model_name", ())
         target = values.get("target")
-        sections.append(ModelSection(name, target, aliases, values.get("answers_folder"), values.get("pooling")))
+        answers_folder, pooling, mmproj = map(values.get, ("answers_folder", "pooling", "mmproj"))
+        sections.append(ModelSection(name, target, aliases, answers_folder, pooling, mmproj))
     return sections
 
 

@@ -10,26 +10,17 @@ from dspark.errors import UserError
 from dspark.images import mmproj
 from dspark.images.encoder import MtmdEncoder
 from dspark.models.engines.llama_cpp import llama_install
-from dspark.models.families import from_hf
-from dspark.random_models.tiny_pair import SPECIALS, hf_config, target_weights, write_target
+from dspark.random_models.tiny_pair import write_target
 from dspark.startup import encoder_choice, memory
 from dspark.startup.settings import ModelOptions
 from dspark.targets.source import locate
 from tests.dspark.hub.local_hub import hub  # noqa: F401 (a fixture)
 from tests.dspark.hub.other_programs import home, pulled  # noqa: F401 (a fixture)
-from tests.dspark.models.gguf_files import vocabulary_with, write_converted
+from tests.dspark.images.text_model import write_model
 from tests.support.changed_weights import fill_with_zeros
 from tests.support.tiny_vision import write_mmproj
 
 NO_DRAFTS = '{"num_speculative_tokens": 0}'
-
-
-def write_model(path, title="Tiny"):
-    path.parent.mkdir(parents=True, exist_ok=True)
-    stated = hf_config(head_dim=32)
-    vocabulary = vocabulary_with([*SPECIALS, *(f"<|extra{number}|>" for number in range(26))], "gpt-2", 256, 257)
-    weights = target_weights(from_hf(stated)).items()
-    return write_converted(path, "llama", stated, weights, {}, vocabulary, lambda writer: writer.add_name(title))
 
 
 def find(target):
