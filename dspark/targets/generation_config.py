@@ -11,10 +11,11 @@ import numpy as np
 
 from dspark.errors import UserError
 from dspark.hub import hub, model_names
-from dspark.models.config import read_json
+from dspark.models.config import merged_ids, read_json
 from dspark.models.files.gguf_container import GgufContainer
 from dspark.models.files.weight_files import is_gguf
 from dspark.process.files.user_folders import expand_home
+from dspark.targets.ignored_keys import MODEL_LEVEL_KEYS
 
 AUTO: Final = "auto"
 NO_MODEL_DEFAULTS: Final = "vllm"
@@ -38,7 +39,11 @@ _GGUF_KEYS = {
 """The request field for each GGUF sampling key. A key that is not listed keeps its whole GGUF name."""
 _OLLAMA_KEYS = {"repeat_penalty": "repetition_penalty", "num_predict": "max_new_tokens", "stop": "stop_strings"}
 """The parameters of Ollama that have another name in a generation config."""
-_OLLAMA_RUNNER_KEYS = re.compile(r"num_(ctx|batch|gpu|thread|keep|gqa)|main_gpu|use_m(map|lock)|draft_num_predict")
+_OLLAMA_RUNNER_KEYS = re.compile(
+    r"num_(ctx|batch|gpu|thread|keep|gqa)|main_gpu|use_m(map|lock)|draft_num_predict"
+    # Ollama no longer reads these, but stored models have them. That of `codellama` restates its GGUF's RoPE base.
+    r"|rope_frequency_(base|scale)|numa|low_vram|f16_kv|logits_all|vocab_only|embedding_only"
+)
 """The parameters that only tune Ollama's own process."""
 _OLLAMA_REPEAT_LAST_N = 64
 
@@ -61,6 +66,31 @@ def generation_config(choice: str, target: str, gguf: GgufContainer | None = Non
     if choice == AUTO:
         return {}
     raise UserError(f"--generation-config {choice}: give 'auto', 'vllm', or a folder that has a {FILE}")
+
+
+def list_contradictions(config: Mapping[str, Any], target: str, gguf: GgufContainer | None = None) -> list[str]:
+    """Return the keys in which another folder's config differs from what only the target's files can set.
+
+    The target may end at further tokens, since its config.json, its template or its GGUF name some too.
+    """
+    given_keys = [key for key in MODEL_LEVEL_KEYS if config.get(key) not in (None, [])]
+    own_config = generation_config(AUTO, target, gguf) if given_keys else {}
+    if all(config[key] == own_config.get(key) for key in given_keys):
+        return []  # this saves loading the tokenizer
+
+    from dspark.models.engines import register
+    from dspark.targets.source import open_target
+
+    source = open_target(target)
+    end_ids = set(merged_ids((), config.get("eos_token_id")))
+    own_end_ids = set(merged_ids((), own_config.get("eos_token_id")))
+    suppressed_ids = set(merged_ids((), config.get("suppress_tokens")))
+    keys = []
+    if end_ids and not own_end_ids <= end_ids <= set(register.read_tokenizer(source).eos_ids):
+        keys.append("eos_token_id")
+    if suppressed_ids and suppressed_ids != set(source.suppressed_ids()):
+        keys.append("suppress_tokens")
+    return keys
 
 
 def read_ollama_parameters(target: str) -> dict[str, Any]:

@@ -11,11 +11,13 @@ from typing import Any
 from dspark.models.files.gguf_container import GgufContainer
 
 _HARMLESS_KEYS = re.compile(
-    r"_.*|transformers_version|(bos|pad|unk|sep|cls|mask|decoder_start)_token_id|trust_remote_code"
+    r"_.*|transformers_version|trust_remote_code"
+    # These only name a token, as `pad_token_id` and `image_token_id` do.
+    r"|(?!forced_|.*(eos|eot|eom|end|stop)).*_token_id"
     # These change only how transformers computes the tokens, or what it returns beside them.
     r"|use_cache|cache_.*|max_cache_len|.*compile.*|attn_implementation|low_memory|prefill_chunk_size"
     r"|continuous_batching_config|output_.*|return_.*|renormalize_logits|remove_invalid_values"
-    r"|.*assistant.*|target_lookbehind|prompt_lookup_num_tokens|max_matching_ngram_size"
+    r"|.*assistant.*|target_lookbehind|prompt_lookup_num_tokens|max_matching_ngram_size|use_mtp|speculation_type"
     # This limits prompt and answer together, which in a server the context length does. vLLM ignores it too.
     r"|max_length"
     # These only tune a sampler that another key switches on.

@@ -213,12 +213,8 @@ def read_sampling_defaults(
             f"--generation-config {configs.NO_MODEL_DEFAULTS}, or give that option a folder whose {configs.FILE} has "
             "only the others"
         )
-    if target and not is_targets_own and (model_level_keys := [key for key in MODEL_LEVEL_KEYS if config.get(key)]):
-        own_config = configs.generation_config(configs.AUTO, target, gguf)
-        if keys := ", ".join(key for key in model_level_keys if config[key] != own_config.get(key)):
-            raise UserError(
-                f"{option}: only the model's own {configs.FILE} can set {keys}: move that there, or remove it"
-            )
+    if target and not is_targets_own and (keys := ", ".join(configs.list_contradictions(config, target, gguf))):
+        raise UserError(f"{option}: only the model's own files can set {keys}: change that there, or remove it here")
     return defaults.read_defaults(config, option, overrides)
 
 

@@ -65,6 +65,11 @@ def test_a_sampler_that_dspark_lacks_is_refused(home, parameters):
     assert not endpoints.read_and_print_sampling_defaults("bot", "vllm", "{}").changed()
 
 
+def test_parameters_that_ollama_no_longer_reads_stop_no_start(home):
+    create(home, "coder", params=json.dumps({"rope_frequency_base": 1000000, "low_vram": True, "stop": ["[INST]"]}))
+    assert endpoints.read_sampling_defaults("coder", "auto", "{}").stop == ("[INST]",)
+
+
 def test_the_parameters_are_defaults_over_those_of_the_gguf(home, capsys):
     parameters = {"temperature": 0, "top_k": 7, "repeat_penalty": 1.2, "num_predict": 9, "stop": ["END"]}
     create(home, "bot", params=json.dumps(parameters | {"num_ctx": 4096, "mirostat": 0}))

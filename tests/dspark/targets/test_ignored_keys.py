@@ -1,6 +1,7 @@
 """What a publisher has set is obeyed. Otherwise a sampler is refused, and a tokenizer's key is named at the start."""
 
 import json
+import shutil
 
 import pytest
 from gguf import GGUFValueType
@@ -10,6 +11,7 @@ from dspark.errors import UserError
 from dspark.models.engines.llama_cpp.engine import LlamaCppEngine
 from dspark.startup.settings import ModelOptions
 from dspark.targets.source import open_target
+from tests.dspark.images.text_model import write_model
 from tests.dspark.models.gguf_files import write_gguf
 
 QUIET = {
@@ -30,10 +32,13 @@ QUIET = {
 }
 LOUD = {"num_beams": 4, "begin_suppress_tokens": [220], "bad_words_ids": [[1, 2]], "min_length": 9, "next_year": "x"}
 LOUD |= {"forced_eos_token_id": 0, "no_repeat_ngram_size": 3, "sequence_bias": [[[5], -1.0]], "max_time": 2.0}
+LOUD |= {"eot_token_id": 7, "stop_token_ids": [7]}
 KEYS_OF_FAMILIES = {
     "qwen3": {"do_sample": True, "temperature": 0.6, "top_k": 20, "top_p": 0.95, "pad_token_id": 151643},
     "llama3": {"do_sample": True, "eos_token_id": [128001, 128009], "max_length": 4096, "top_p": 0.9},
     "gemma": {"cache_implementation": "hybrid", "pad_token_id": 0, "top_k": 64, "disable_compile": True},
+    "speculation": {"top_k": 20, "use_mtp": True, "speculation_type": "dflash"},
+    "named tokens": {"top_k": 5, "user_token_id": 195, "image_token_id": 0},
 }
 
 
@@ -68,10 +73,20 @@ def test_any_other_key_is_refused_with_a_remedy_that_works(tmp_path, key):
     assert endpoints.read_sampling_defaults(folder, folder_with(tmp_path / "other", QUIET), "{}").max_tokens == 9
 
 
-def test_another_folder_cannot_change_what_belongs_to_the_model(tmp_path):
-    other = folder_with(tmp_path / "other", QUIET | {"suppress_tokens": [10]})
-    with pytest.raises(UserError, match=r"only the model's own .* can set suppress_tokens:"):
-        endpoints.read_sampling_defaults(folder_with(tmp_path, QUIET), other, "{}")
+@pytest.mark.parametrize("change", [{"suppress_tokens": [10]}, {"eos_token_id": [1, 106, 7]}, {"eos_token_id": 1}])
+def test_another_folder_cannot_change_what_belongs_to_the_model(packed_pair, tmp_path, change):
+    target = folder_with(shutil.copytree(packed_pair.target, tmp_path / "model"), QUIET)
+    with pytest.raises(UserError, match=f"only the model's own files can set {next(iter(change))}:"):
+        endpoints.read_sampling_defaults(target, folder_with(tmp_path / "other", QUIET | change), "{}")
+
+
+@pytest.mark.parametrize("is_gguf", [False, True])
+def test_another_folder_may_repeat_end_tokens_that_are_in_no_generation_config(packed_pair, tmp_path, is_gguf):
+    target = str(write_model(tmp_path / "model.gguf") if is_gguf else packed_pair.target)
+    end_id = open_target(target).tokenizer().eos_ids[0]
+    for value in (end_id, [end_id]):
+        other = folder_with(tmp_path / "other", {"eos_token_id": value, "top_k": 7})
+        assert endpoints.read_sampling_defaults(target, other, "{}").top_k == 7
 
 
 @pytest.mark.parametrize(("override", "temperature"), [("{}", 0), ('{"temperature": 0.5}', 0.5)])
