@@ -4,7 +4,7 @@ import httpx
 from prometheus_client.core import GaugeMetricFamily
 
 from dspark_vllm import metrics_relay, options
-from tests.proto.transport_ends import free_port
+from tests.dspark.app.router.routers import free_port
 
 KEY = "a" * 32
 

@@ -29,7 +29,6 @@ _ENCODING_BY_MARK = {
     codecs.BOM_UTF16_BE: "utf-16",
 }
 _UTF_16_MARKS = (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)
-_STANDARD_INPUT = "standard input"
 _NOT_TEXT = "is not text: attach an image with --image or /image, and convert a PDF or Word file to text first"
 
 
@@ -82,27 +81,11 @@ def read_lines(encoding: str | None) -> Iterator[str]:
         encoding = _find_marked_encoding(raw) or encoding  # the lines after the first have no mark
         if raw.startswith(_UTF_16_MARKS) or b"\0" in raw:  # in UTF-16, the byte of a line feed need not end a line
             raw += sys.stdin.buffer.read(MAX_INPUT_BYTES)
-        # A single line in GBK or Shift JIS may be valid UTF-8 by chance, which `decode` would refuse.
-        yield from _decode(raw, encoding, _STANDARD_INPUT).removesuffix("\n").split("\n")
+        yield from decode(raw, encoding).removesuffix("\n").split("\n")
 
 
-def decode(raw: bytes, encoding: str | None = None, source: str = _STANDARD_INPUT) -> str:
+def decode(raw: bytes, encoding: str | None = None, source: str = "standard input") -> str:
     """Return the text with plain line ends and without byte order marks. Raises UserError, which names `source`."""
-    text = _decode(raw, encoding, source)
-    # One --encoding applies to all texts of a chat, and most code pages read UTF-8 without an error, as other letters.
-    if encoding and not _find_marked_encoding(raw) and _is_non_ascii_utf8(raw) and text != _decode(raw, None, source):
-        raise UserError(
-            f"{source} is valid UTF-8, which --encoding {encoding} would turn into other letters: "
-            "save all texts as UTF-8, and leave that option out"
-        )
-    return text
-
-
-def _is_non_ascii_utf8(raw: bytes) -> bool:
-    return not raw.isascii() and b"\0" not in raw and raw.decode("utf-8", "ignore").encode() == raw
-
-
-def _decode(raw: bytes, encoding: str | None, source: str) -> str:
     if len(raw) > MAX_INPUT_BYTES:
         raise UserError(f"{source} has more than {MAX_INPUT_BYTES >> 20} MiB: send a part of it")
     if raw.startswith(b"%PDF-"):  # it may be valid UTF-8

@@ -41,7 +41,7 @@ MaxTokens = Annotated[int | None, Option(min=1, help="The maximum tokens of an a
 SystemPrompt = Annotated[str | None, Option(help="The system prompt.")]
 Encoding = Annotated[
     str | None,
-    Option(help="The encoding of piped text and text files that are not UTF-8, such as cp1252 or shift_jis."),
+    Option(help="The encoding of all piped text and text files, such as cp1252 or shift_jis. The default is UTF-8."),
 ]
 Images = Annotated[
     list[Path] | None,

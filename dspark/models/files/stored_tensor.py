@@ -198,7 +198,8 @@ def _dequantize(data: np.ndarray, kind: int) -> np.ndarray:
         _, block_bytes = block_sizes(kind)
         return _TERNARY_READERS[kind](data.reshape(-1, block_bytes))
     if kind == Fp8Format.ROWS:
-        return np.take(FP8_VALUES, data)
+        values: np.ndarray = FP8_VALUES.take(data)
+        return values
     if kind == Fp8Format.BLOCKS:
         blocks = data.reshape(-1, block_sizes(kind)[1])
         weights: np.ndarray = FP8_VALUES.take(blocks[:, 4:]) * blocks[:, :4].view(np.float32)
