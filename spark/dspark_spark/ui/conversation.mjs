@@ -9,7 +9,7 @@
 import { randomId } from "./ids.mjs";
 import { EMPTY_PROMPT, isBlank, isSamePrompt, joinPrompts, promptOf } from "./messages.mjs";
 import { hasAnswerText, isAnswered, isComparison, isComplete, isProvisional, withoutAnswer } from "./turns.mjs";
-import { addVersion, allTurns, spliceVersion, switchVersion } from "./versions.mjs";
+import { addHiddenVersion, addVersion, allTurns, spliceVersion, switchVersion } from "./versions.mjs";
 
 const TITLE_CHARACTERS = 60;
 export const DEFAULT_SETTINGS = { system: "", temperature: "", length: "", reasoning: "" }; // empty: the server decides
@@ -189,7 +189,8 @@ export class Conversation {
   async answer(sentTurn, repeatedTurn = null) {
     if (this.isRunning) return;
     this.closeEdit();
-    if (this.turns.find(isProvisional) !== sentTurn) this.dismiss();
+    if (this.turns.find(isProvisional) !== sentTurn) this.#setProvisionalAside();
+    sentTurn = this.#turnOf(sentTurn.id) ?? sentTurn; // it may just have got another version
     this.turns = this.#turnsWith(sentTurn);
     const placeId = repeatedTurn?.id ?? sentTurn.replacesId ?? sentTurn.id;
     const earlierTurns = this.turns.slice(0, this.turns.indexOf(this.#turnOf(placeId)));
@@ -244,7 +245,7 @@ export class Conversation {
   switchVersion(turn, versionIndex) {
     if (this.isRunning) return;
     this.closeEdit();
-    this.dismiss();
+    this.#setProvisionalAside();
     this.turns = switchVersion(this.turns, turn.id, versionIndex);
     this.onChange("content");
   }
@@ -270,7 +271,9 @@ export class Conversation {
     if (!this.#turnOf(this.editedId)) this.editedId = null;
     const cutOff = this.attempt?.turn; // by a reload, since the content is not replaced under a running answer
     if (cutOff && !knownIds.has(cutOff.id)) this.draft = joinPrompts(promptOf(cutOff), this.draft);
-    if (!this.turns.some((turn) => turn.id === cutOff?.id && !hasAnswerText(turn))) this.attempt = null;
+    // The fragment must not overwrite an answer or a version that the other tab has given to its turn.
+    const storedTurn = this.#turnOf(cutOff?.id);
+    if (!storedTurn || hasAnswerText(storedTurn) || storedTurn.otherVersions) this.attempt = null;
     this.onChange("unsent");
   }
 
@@ -293,6 +296,16 @@ export class Conversation {
 
   #turnsWithout(turn) {
     return this.turns.filter(({ id }) => id !== turn.id);
+  }
+
+  // Removes the provisional turn when the user goes on without it. A rewritten question stays as a version, for Redo.
+  #setProvisionalAside() {
+    const turn = this.turns.find(isProvisional);
+    if (!turn) return;
+    const { replacesId, ...version } = turn;
+    this.turns = this.#turnsWithout(turn);
+    const isRewritten = replacesId && !isSamePrompt(turn, this.#turnOf(replacesId));
+    if (isRewritten) this.turns = addHiddenVersion(this.turns, replacesId, version);
   }
 
   #finishAttempt() {

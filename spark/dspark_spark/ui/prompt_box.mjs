@@ -19,7 +19,7 @@ export class PromptBox {
     this.#text.onkeydown = (event) => {
       if (event.key !== "Enter" || event.shiftKey || belongsToInputMethod(event)) return;
       event.preventDefault();
-      form.requestSubmit();
+      if (!event.repeat) form.requestSubmit(); // a held Enter was meant for the field or button that had the focus before
     };
     form.querySelector(".attach").onclick = () => fileChooser.click();
     fileChooser.onchange = () => {

@@ -13,6 +13,7 @@ import { counts, rateOf } from "./results.mjs";
 import {
   answerText, explainMissingAnswer, hasAnswerText, isAnswered, isComparison, isComplete, isProvisional,
 } from "./turns.mjs";
+import { allTurns } from "./versions.mjs";
 
 export const thumbnail = (url) => Object.assign(element("img", "thumbnail"), { src: url, alt: "An attached image" });
 
@@ -159,7 +160,7 @@ export class TurnView {
 
   #messageActions() {
     const turn = this.#turn;
-    if (turn.otherVersions) return [this.#sendAction()]; // deleting it would take those versions along
+    if (allTurns([turn]).some(isAnswered)) return [this.#sendAction()]; // deleting it would take its versions' answers along
     const erase = () => confirm("Delete this message?") && this.#conversation.deleteMessage(turn);
     return [this.#sendAction(), vanishingAction("delete-message", "Delete this message", erase)];
   }

@@ -3,13 +3,15 @@
 // A version is a list of turns: one turn, and the later ones that build on it. The first turn of the shown version holds
 // the `otherVersions`, the oldest first, and its own place among them as `versionIndex`. All first turns have one `id`.
 // Messages at the end of the conversation that have no answer belong to no version, so they stay in view.
+// One that holds other versions does belong, since their answers build on the turns before it.
 
 import { isAnswered } from "./turns.mjs";
 
 // Returns the shown version that begins with the turn `id`.
 export function versionAt(turns, id) {
   const index = turns.findIndex((turn) => turn.id === id);
-  return turns.slice(index, Math.max(index, turns.findLastIndex(isAnswered)) + 1);
+  const lastIndex = turns.findLastIndex((turn) => isAnswered(turn) || turn.otherVersions);
+  return turns.slice(index, Math.max(index, lastIndex) + 1);
 }
 
 // Returns the turns with `newTurns` in place of the version at `id`, which is not kept.
@@ -28,6 +30,13 @@ export function addVersion(turns, id, turn) {
   const { shown, otherVersions } = splitVersions(turns, id);
   Object.assign(turn, { id, otherVersions: [...otherVersions, shown], versionIndex: otherVersions.length + 1 });
   return spliceVersion(turns, id, [turn]);
+}
+
+// Makes `turn` the newest version at `id`, without showing it.
+export function addHiddenVersion(turns, id, turn) {
+  const { shown: [first, ...later], otherVersions, versionIndex } = splitVersions(turns, id);
+  const holder = { ...first, otherVersions: [...otherVersions, [{ ...turn, id }]], versionIndex };
+  return spliceVersion(turns, id, [holder, ...later]);
 }
 
 export function switchVersion(turns, id, wantedIndex) {

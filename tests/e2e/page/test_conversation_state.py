@@ -39,6 +39,58 @@ def test_a_reload_loses_neither_the_sent_question_nor_the_next_draft(case, turns
     assert run_script(SCRIPT, case) == [turns, draft]
 
 
+# `cases` is a script for a chat of one turn. `send` and `edit` take the answer, and fail without one.
+VERSIONS = """
+import { Conversation } from "./conversation.mjs";
+import { answerText } from "./turns.mjs";
+let nextAnswer;
+async function generate({ attempt: { turn } }) {
+  if (!nextAnswer) throw new Error();
+  turn.answers[0].push(["text", nextAnswer, false]);
+  turn.results.push({});
+}
+const chat = new Conversation(generate);
+const send = (question, answer) => ((nextAnswer = answer), chat.changeUnsent(null, { question }), chat.send());
+function edit(index, question, answer) {
+  nextAnswer = answer;
+  chat.beginEdit(chat.turns[index]);
+  chat.changeUnsent(chat.editedId, { question });
+  return chat.sendEdit();
+}
+const undo = (index) => chat.switchVersion(chat.turns[index], chat.turns[index].versionIndex - 1);
+const redo = (index) => chat.switchVersion(chat.turns[index], chat.turns[index].versionIndex + 1);
+await send("a", "A");
+await eval(`(async () => { ${cases} })()`);
+console.log(JSON.stringify(chat.turns.map((turn) => `${turn.question}:${answerText(turn)}`)));
+"""
+UNDONE_EDIT_OF_A_FAILED_MESSAGE = "await send('b'); await edit(1, 'c', 'C'); undo(1);"
+
+
+@pytest.mark.parametrize(
+    ("steps", "turns"),
+    [
+        ("await edit(0, 'b'); await send('c', 'C'); redo(0);", ["b:"]),
+        ("await edit(0, 'b'); await send('c', 'C'); redo(0); undo(0);", ["a:A", "c:C"]),
+        ("await edit(0, 'b', 'B'); await edit(0, 'c'); undo(0); redo(0); redo(0);", ["c:"]),
+        ("await send('b'); await edit(1, 'c'); await chat.answer(chat.turns[1]); redo(1);", ["a:A", "c:"]),
+    ],
+)
+def test_a_failed_edit_stays_in_the_chat_when_the_user_goes_on(steps, turns):
+    assert run_script(VERSIONS, steps) == turns
+
+
+def test_an_undone_answer_stays_with_the_turns_that_it_was_written_for():
+    steps = UNDONE_EDIT_OF_A_FAILED_MESSAGE + "await edit(0, 'd', 'D');"
+    assert run_script(VERSIONS, steps) == ["d:D"]
+    assert run_script(VERSIONS, steps + "undo(0); redo(1);") == ["a:A", "c:C"]
+
+
+def test_an_answer_that_a_reload_cuts_off_leaves_the_versions_that_another_tab_has_added():
+    reload = "chat.attempt = { turn: { id: chat.turns[1].id, question: 'b', answers: [[]], results: [] } };"
+    steps = UNDONE_EDIT_OF_A_FAILED_MESSAGE + reload + "chat.replaceContent(chat.content); chat.stop(); redo(1);"
+    assert run_script(VERSIONS, steps) == ["a:A", "c:C"]
+
+
 # Does what the page's buttons offer, at random. After each step it looks for every word as a user would: in the boxes,
 # and in the turns of a copy of the chat, on which it presses Undo and Redo. Only a fragment that was never kept may go.
 RANDOM_USE = """

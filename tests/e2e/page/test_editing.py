@@ -177,8 +177,9 @@ def test_enter_after_the_api_key_only_connects(page):
     page.reload()
     page.fill("#key", API_KEY)
     page.wait_for_selector("#model:not(:empty)")  # the key has been accepted
-    page.keyboard.press("Enter")
+    page.keyboard.down("Enter")
     page.wait_for_selector("#prompt:focus")
+    page.keyboard.down("Enter")  # it is still held, and repeats
     assert (questions(page), page.input_value("#prompt"), page.is_visible("#login")) == ([], "not yet", False)
 
 
