@@ -79,6 +79,11 @@ class _PagedLayout(Struct, frozen=True):
         return [model for model in (self.base.target, self.server.in_round_drafter) if model]
 
     @property
+    def has_states(self) -> bool:
+        """Whether each slot has a recurrent state, which may take as much memory as thousands of tokens."""
+        return self.base.target.slot_bytes > 0
+
+    @property
     def position_bytes(self) -> int:
         return sum(model.position_bytes for model in self._paged_models)
 
@@ -245,8 +250,9 @@ def _lengthen_context(layout: _PagedLayout, lengths: list[int]) -> _PagedLayout:
         return layout.can_grow_to(longer)
 
     def with_context(tokens: int) -> _PagedLayout:
-        # A worker reserves a context for each slot. Without one, a slot costs only a few pages and rows of logits.
-        spares_slots = layout.base.drafter.workers or tokens <= plan.ESSENTIAL_CONTEXT_TOKENS
+        # A worker reserves a context for each slot. Without one or a state, a slot costs a few pages and logits.
+        spared_up_to_tokens = PREFERRED_CONTEXT_TOKENS if layout.has_states else plan.ESSENTIAL_CONTEXT_TOKENS
+        spares_slots = layout.base.drafter.workers or tokens <= spared_up_to_tokens
         slots = given_or(layout.base.request.slots, 2 if spares_slots else VERIFIER_SLOTS)
         return layout.with_shape(slots, tokens, tokens)
 
@@ -270,7 +276,7 @@ def _add_slots(layout: _PagedLayout) -> _PagedLayout:
     ]
 
     def fits(larger: _PagedLayout) -> bool:
-        is_cheap = larger.base.shape.slots <= VERIFIER_SLOTS and not has_workers
+        is_cheap = larger.base.shape.slots <= VERIFIER_SLOTS and not has_workers and not layout.has_states
         return larger.fits() if is_cheap else layout.can_grow_to(larger)
 
     return largest_fitting(layouts, fits)

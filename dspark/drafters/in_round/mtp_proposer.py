@@ -1,8 +1,8 @@
 """An MTP head inside the round. `proposer` describes the methods.
 
-The head's input at a position is that position's token, and the hidden state of the position before it. So an entry
-depends only on the text up to its own position, and a shared page is right for every request that has it. Position 0
-has no such input, and no token attends to it.
+The head's input at a position is that position's token, and the hidden state of the position before it. So no entry
+depends on a later token, and a page suits every request that shares it. Position 0 has no such input, and no token
+attends to it. The one entry after a prefix hit gets zeros as its hidden state, since the prefix cache keeps none.
 
 In the context, the hidden states are the target's (*taps*). Along a chain they are the head's own, and `write_context`
 later overwrites those entries. A ring buffer keeps each slot's last taps, since the next round continues after
@@ -18,6 +18,7 @@ from torch import Tensor
 from dspark.drafters.in_round.proposer import Draw, Text
 from dspark.drafters.mtp.on_torch import HeadLayers
 from dspark.models.config import DecoderConfig
+from dspark.models.engines.on_cuda import trial
 from dspark.models.engines.on_cuda.attention_plan import HeadSizes
 from dspark.models.engines.on_cuda.paged_attention import KeyRange, LayerPages, PagedAttention, PagedOperators
 from dspark.models.engines.on_cuda.paged_batch import PagedBatch, PagedTokens, SegmentArrays
@@ -47,14 +48,23 @@ class MtpProposer:
     def attach(self, cache: PagedKVCache, max_pass_tokens: int) -> None:
         config = self._config
         self._cache = cache
-        sizes = HeadSizes(config.heads, config.kv_heads, config.head_dim)
-        self._anchors = PagedBatch([sizes], pad_count(cache.padding_slot), cache.device)
+        self._anchors = self._new_batch(pad_count(cache.padding_slot))
         self._kept_taps = self._rope.cos.new_zeros(cache.padding_slot + 1, MTP_KEPT_TAPS, config.hidden_size)
-        self.stage([], 1, 1)
-        self.propose(1, 1, lambda logits, index, forced_tokens: self._anchors.ids[:1])
+        if self._operators.uses_kernels:
+            trial.compile_sizes(self._run_on_padding)
+
+    def _new_batch(self, max_tokens: int) -> PagedBatch:
+        config = self._config
+        return PagedBatch([HeadSizes(config.heads, config.kv_heads, config.head_dim)], max_tokens, self._cache.device)
+
+    def _run_on_padding(self, token_count: int) -> None:
+        batch = self._new_batch(token_count)
+        batch.stage(self._cache, SegmentArrays.of([]), token_count)
+        tokens = batch.read(token_count)
+        self._advance(tokens, self._read_previous_taps(tokens))
 
     def add_request(self, text: Text, *, is_nearly_greedy: bool) -> None:
-        """Forget the slot's taps. The prefix cache has none, so the one entry after a hit gets zeros as its input."""
+        """Forget the taps of the slot's last request."""
         self._kept_taps[text.slot].zero_()
 
     def stage(self, texts: Sequence[Text], padded_count: int, depth: int) -> None:
@@ -68,16 +78,19 @@ class MtpProposer:
     def propose(self, padded_count: int, depth: int, draw: Draw) -> list[Tensor]:
         tokens = self._anchors.read(padded_count)
         hidden = self._read_previous_taps(tokens)
-        first_keys = torch.ones_like(tokens.positions)
         chain: list[Tensor] = []
         for index in range(depth):
             if chain:
                 tokens = tokens._replace(ids=chain[-1], positions=tokens.positions + 1)
-            attention = self._make_attention(tokens, (first_keys, tokens.positions))
-            x = self._layers.join(tokens.ids, hidden)
-            hidden = self._layers.norm(self._layers.layer(x, self._rope.at(tokens.positions), attention, None))
+            hidden = self._advance(tokens, hidden)
             chain.append(draw(self._lm_head(hidden), index, None))
         return chain
+
+    def _advance(self, tokens: PagedTokens, previous_hidden: Tensor) -> Tensor:
+        """Return the head's hidden states for tokens that each continue a text."""
+        attention = self._make_attention(tokens, (torch.ones_like(tokens.positions), tokens.positions))
+        x = self._layers.join(tokens.ids, previous_hidden)
+        return self._layers.norm(self._layers.layer(x, self._rope.at(tokens.positions), attention, None))
 
     def write_context(self, tokens: PagedTokens, taps: Tensor) -> None:
         taps = taps.to(self._kept_taps.dtype)

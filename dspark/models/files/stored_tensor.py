@@ -111,7 +111,8 @@ class StoredTensor(Struct, frozen=True):
     factors: np.ndarray | None = None
     """The scale factor of each row of a matrix in NVFP4, or of an FP8 matrix that is widened to fp16.
 
-    It is the same for all rows of one matrix of the file, so it changes only from one expert to the next.
+    It is the same for all rows of one matrix of the file, so it changes only from one expert to the next. Only in
+    `Fp8Format.ROWS` may each row have its own.
     """
     rotation: HadamardRotation | None = None
     """The rotation that is folded into the matrix's rows. `as_floats` does not undo it."""

@@ -120,6 +120,14 @@ def test_recurrent_states_count_and_leave_the_pages_half_of_the_memory():
     assert not planned(80, target=hybrid, slots=256).fits
 
 
+def test_recurrent_states_cost_neither_the_context_nor_the_cards_last_tenth():
+    hybrid = replace(TARGET, slot_bytes=GIB // 4)
+    for total_gib in 20, 22, 24, 26:
+        plan, two_slots = (planned(total_gib, target=hybrid, **options) for options in ({}, {"slots": 2}))
+        assert plan.shape.max_context >= min(two_slots.shape.max_context, 32768)
+        assert gpu_gib(plan) <= max(0.9 * total_gib, gpu_gib(two_slots))
+
+
 def test_a_server_that_shares_its_gpu_leaves_room_unless_the_user_has_sized_it():
     shared = {"shares_gpu": True}
     plan = planned(80, server=shared)

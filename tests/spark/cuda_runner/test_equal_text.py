@@ -5,7 +5,7 @@ import torch
 
 from dspark.drafters.in_round.repetition import RepetitionBonus
 from dspark.models.engines.on_cuda.paged_cache import KvShape, PagedKVCache
-from dspark.random_models.tiny_pair import write_drafter, write_target
+from dspark.random_models.tiny_pair import write_drafter, write_target, write_target_with_mtp_head
 from dspark.startup.speculative import PromptLookupSettings
 from tests.dspark.parallel.hard_requests import DRY, ODD_THEN_EVEN, PENALTIES
 from tests.spark.cuda_runner.rigs import ask_all, cuda_rig, logprobs_of
@@ -62,6 +62,18 @@ def test_drafts_and_neighbours_change_no_text(kernel_gpu, pair, source):
     prompt = list(range(0, 250, 30))
     scored = rig.answer([*prompt, *wanted[0].ids], prompt_logprobs=2, max_tokens=1)
     assert logprobs_of(scored)[len(prompt) - 1 :] == logprobs_of(wanted[0])
+
+
+@pytest.mark.expensive
+def test_an_mtp_head_changes_no_text_of_a_hybrid_with_experts(kernel_gpu, tmp_path):
+    target = write_target_with_mtp_head(tmp_path / "hybrid", experts=True, max_position_embeddings=512)
+    rig = cuda_rig(target, f"mtp:{target}", **SIZES)
+    with torch.inference_mode():  # as the start does on a GPU
+        rig.engine.core.model_runner._proposer._run_on_padding(2)
+    wanted = answer_alone(rig, speculate=False, cache_salt="alone")
+    found = ask_all(rig, REQUESTS, TOKENS)
+    assert texts_of(found) == texts_of(wanted)
+    assert sum(reader.last.stats.accepted for reader in found) > 0
 
 
 @pytest.mark.expensive

@@ -1,12 +1,17 @@
 """Experts, recurrent layers, Gemma 4, quantised weights and MTP heads on the CUDA runner, on the mock."""
 
+from itertools import pairwise
+
 import pytest
 import torch
 from safetensors.torch import load_file
 
 from dspark.models.engines import register
 from dspark.models.engines.engine import ModelEngineOptions
+from dspark.models.engines.on_cuda import trial
 from dspark.models.engines.on_cuda.paged_decoder import PagedDecoder
+from dspark.models.engines.on_torch import linear
+from dspark.models.engines.on_torch.kept_formats import MatrixFormat
 from dspark.random_models.tiny_pair import write_target, write_target_with_mtp_head
 from dspark.startup.speculative import PromptLookupSettings
 from dspark.targets.source import open_target
@@ -121,10 +126,23 @@ def test_quantised_weights_stay_as_small_as_their_files(kind, tmp_path):
     file_bytes = sum(tensor.nbytes for name, tensor in tensors.items() if not name.startswith("mtp."))
     with FakeCuda() as gpu:
         engine = register.choose(source, ModelEngineOptions(device="cuda", dtype="bf16", threads=1, role="verifier"))
+        allocated = []
+        gpu.hooks.append(lambda call: allocated.append(gpu.memory))
         target = engine.load(16)
+        assert sum(max(earlier - later, 0) for earlier, later in pairwise(allocated)) < 0.01 * file_bytes
         assert target.description.is_paged
         assert 0.95 * gpu.memory <= engine.weight_bytes() <= gpu.peak <= 1.1 * file_bytes
         found, wanted = (
             cuda_rig(folder).answer([1, 2, 3], logprobs=1, max_tokens=4) for folder in (quantised, expanded)
         )
     assert found.ids == wanted.ids
+
+
+def test_the_reference_decodes_a_large_matrix_in_pieces(gpu, monkeypatch):
+    monkeypatch.setattr(linear, "_MAX_DECODED_WEIGHTS", 100 * 256)
+    matrix = trial.make_random_matrix(4096, 256, MatrixFormat.NVFP4, torch.device("cuda"))
+    x = torch.ones(1, 256, device="cuda")
+    gpu.reset()
+    found = linear.Linear(matrix)(x)
+    assert gpu.peak - gpu.memory < matrix.codes.nbytes
+    assert torch.allclose(found, x @ matrix.decode(torch.float32).T, atol=1e-4)

@@ -10,7 +10,7 @@ from dspark.models.config import DecoderConfig, ModelConfigError
 from dspark.models.engines.engine import CUDA, TORCH, ModelEngineOptions
 from dspark.models.engines.footprint import Footprint
 from dspark.models.engines.on_cuda.attention_plan import count_tile_rows
-from dspark.models.engines.on_cuda.sizes import count_activation_bytes, describe_paged_decoder
+from dspark.models.engines.on_cuda.sizes import count_activation_bytes, count_replay_bytes, describe_paged_decoder
 from dspark.models.engines.on_torch.engine import TorchEngine
 from dspark.models.engines.on_torch.kept_formats import count_weight_bytes
 from dspark.models.engines.shares import RankShare
@@ -57,7 +57,10 @@ class CudaEngine(TorchEngine):
         return count_weight_bytes(self.source.config, stored, self._element_bytes, keeps_all=True)
 
     def footprint(self) -> Footprint:
-        return replace(super().footprint(), activation_bytes=count_activation_bytes(self.source.config))
+        config = self.source.config
+        footprint = super().footprint()
+        slot_bytes = footprint.slot_bytes + count_replay_bytes(config)
+        return replace(footprint, activation_bytes=count_activation_bytes(config), slot_bytes=slot_bytes)
 
     def _load(self, positions: int | None, share: RankShare | None) -> Target:
         from dspark.models.engines.on_cuda.target import PagedTarget

@@ -3,7 +3,7 @@
 from bisect import bisect_left
 from copy import replace
 
-from dspark.models.config import DecoderConfig
+from dspark.models.config import MAX_REPLAY_TOKENS, DecoderConfig
 from dspark.models.description import ModelDescription
 
 PAGE_TOKENS = 64
@@ -46,3 +46,8 @@ def count_activation_bytes(config: DecoderConfig) -> int:
         other_numbers += 5 * delta_net.channels
     layer_input_numbers = 4 * config.layers * config.layer_input_size
     return _BF16_BYTES * (mlp_numbers + other_numbers + layer_input_numbers)
+
+
+def count_replay_bytes(config: DecoderConfig) -> int:
+    """Return the memory for one slot's replayed steps, in fp32. The graphs' pool and eager passes each have some."""
+    return 2 * 4 * MAX_REPLAY_TOKENS * config.delta_net.channels if config.delta_net else 0

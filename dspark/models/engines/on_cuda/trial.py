@@ -6,8 +6,9 @@ model with that one's heads, and one layer of each of its kinds.
 
 import logging
 import time
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 from copy import replace
+from functools import partial
 
 import torch
 from torch import Tensor
@@ -89,13 +90,18 @@ def find_kernel_fault(
 
 
 def compile_kernels(decoder: PagedDecoder) -> None:
-    """Compile the kernels for passes of every size, so that no request waits for Triton. Show the progress."""
-    if not decoder.operators.uses_kernels or _is_interpreted():
+    """Compile a decoder's kernels for passes of every size."""
+    if decoder.operators.uses_kernels:
+        compile_sizes(partial(decoder.compile_pass, decoder.new_cache(1, 1)))
+
+
+def compile_sizes(run_pass: Callable[[int], None]) -> None:
+    """Call `run_pass` with token counts of every size, so that no request waits for Triton. Show the progress."""
+    if _is_interpreted():
         return
-    cache = decoder.new_cache(1, 1)
     next_report_s = time.monotonic() + _PROGRESS_INTERVAL_S
     for done_count, token_count in enumerate(_COMPILED_TOKEN_COUNTS, start=1):
-        decoder.compile_pass(cache, token_count)
+        run_pass(token_count)
         if time.monotonic() >= next_report_s:
             logger.info("compiling the GPU's kernels, once: %d of %d", done_count, len(_COMPILED_TOKEN_COUNTS))
             next_report_s = time.monotonic() + _PROGRESS_INTERVAL_S

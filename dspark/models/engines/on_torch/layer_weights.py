@@ -5,7 +5,6 @@ The torch decoder's constructors ask for these operations by name, so they need 
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from itertools import groupby
 
 from torch import Tensor
 from torch.nn import functional as F
@@ -74,8 +73,7 @@ class LayerWeights:
         bias = self.take_bias(name)
         if self._has(name):
             return self.operators.linear(self.take_matrix(name), bias)
-        parts = [self.take_matrix(part) for part in FUSED_MODULES[name] if self._has(part)]
-        runs = [Matrix.concatenate(list(run)) for _, run in groupby(parts, key=lambda part: part.layout)]
+        runs = [self.take_matrix(part) for part in FUSED_MODULES[name] if self._has(part)]
         if len(runs) == 1:
             return self.operators.linear(runs[0], bias)
         return ConcatenatedLinear([self.operators.linear(run) for run in runs], bias)

@@ -15,6 +15,9 @@ from dspark.models.engines.on_torch import activations, fp32_products
 from dspark.models.engines.on_torch.kept_formats import MatrixFormat
 from dspark.models.engines.on_torch.matrix import Matrix
 
+_MAX_DECODED_WEIGHTS = 1 << 24
+"""The weights that are decoded at a time. A whole LM head would take gigabytes, which no memory plan has left."""
+
 
 class Linear:
     """``y = x @ weight.T + bias`` for x [..., in] and weight [out, in]. It may keep a repacked copy of `weight`."""
@@ -47,7 +50,10 @@ class ConcatenatedLinear(Linear):
 
 def _choose_matmul(matrix: Matrix) -> Callable[[Tensor], Tensor]:
     if matrix.format is not MatrixFormat.FLOATS:
-        return lambda x: Linear(matrix.decode(x.dtype))(x)
+        outputs, inputs = matrix.shape
+        piece_rows = max(1, _MAX_DECODED_WEIGHTS // inputs)
+        pieces = [matrix.rows(slice(start, start + piece_rows)) for start in range(0, outputs, piece_rows)]
+        return lambda x: torch.cat([Linear(piece.decode(x.dtype))(x) for piece in pieces], dim=-1)
     weight = matrix.codes
     if weight.device.type == "cpu" and weight.dtype is torch.float32 and fp32_products.is_available():
         return fp32_products.PanelWeight(weight)

@@ -1,9 +1,11 @@
 """Moves a target's weights to a device, and fuses the projections that read the same input, as vLLM's `qkv_proj` does.
 
-Each tensor is copied straight into its final place, so loading needs no more VRAM than the weights take.
+Each tensor is copied straight into its final place, and quantised parts are joined on the host. So loading needs no
+more VRAM than the weights take, and leaves no freed blocks in torch's cache.
 """
 
 from collections.abc import Iterable
+from itertools import groupby
 
 import torch
 from torch import Tensor
@@ -47,31 +49,47 @@ def joined_weights(
 ) -> dict[str, Tensor | Matrix]:
     """Place a target's weights, and join the tensors that read the same input, such as q, k and v into `qkv_proj`.
 
-    A `Matrix` keeps its own name, since its neighbours may have another format. `LayerWeights.linear` joins those.
+    Parts of the type `Matrix` may differ in format. Each run of one format is joined, under its first part's name.
     Raises ModelConfigError as `check_target` does.
     """
     prepare_device(device)
     shapes = target_shapes(config)
     placed: dict[str, Tensor | Matrix] = {}
     fused: dict[str, Tensor] = {}
+    waiting_parts: dict[str, Matrix] = {}
     meta_tensors = {}
     for name, tensor in tensors:
         meta_tensors[name] = torch.empty(tensor.shape, device="meta")
         if shapes.get(name) != tensor.shape:  # a redundant tensor, or one that `check_target` refuses below
             continue
-        module = _module_of(name)
         if isinstance(tensor, Matrix):
-            placed[name] = tensor.to(device, dtype)
+            waiting_parts[name] = tensor
+            part_names = [part_name for part_name in _list_part_names(name) if part_name in shapes]
+            if all(part_name in waiting_parts for part_name in part_names):
+                runs = _join_runs({part_name: waiting_parts.pop(part_name) for part_name in part_names})
+                placed |= {run_name: run.to(device, dtype) for run_name, run in runs.items()}
         elif (fused_name := find_fused_name(name)) is None:
-            placed[name] = tensor.to(device=device, dtype=torch.float32 if module in _FP32_MODULES else dtype)
+            placed[name] = tensor.to(device=device, dtype=torch.float32 if _module_of(name) in _FP32_MODULES else dtype)
         else:
-            parts = FUSED_MODULES[_module_of(fused_name)]
-            part_row_counts = [shapes.get(name.replace(module, part), (0,))[0] for part in parts]
+            part_names = _list_part_names(name)
+            part_row_counts = [shapes.get(part_name, (0,))[0] for part_name in part_names]
             if fused_name not in fused:
                 fused[fused_name] = torch.empty(sum(part_row_counts), *tensor.shape[1:], device=device, dtype=dtype)
-            torch.split(fused[fused_name], part_row_counts)[parts.index(module)].copy_(tensor.detach())
+            torch.split(fused[fused_name], part_row_counts)[part_names.index(name)].copy_(tensor.detach())
     check_target(config, meta_tensors)
     return placed | fused
+
+
+def _list_part_names(name: str) -> list[str]:
+    """Return the names of all tensors that may be fused with this one, in the order of their rows, or only its own."""
+    module = _module_of(name)
+    parts = next((parts for parts in FUSED_MODULES.values() if module in parts), (module,))
+    return [name.replace(module, part) for part in parts]
+
+
+def _join_runs(parts: dict[str, Matrix]) -> dict[str, Matrix]:
+    runs = (list(names) for _, names in groupby(parts, key=lambda name: parts[name].layout))
+    return {names[0]: Matrix.concatenate([parts[name] for name in names]) for names in runs}
 
 
 def _module_of(name: str) -> str:
