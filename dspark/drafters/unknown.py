@@ -20,7 +20,7 @@ BOOKKEEPING_FIELDS = frozenset(
 )
 """The fields that transformers and exporters write for any model, and that do not concern its arithmetic."""
 _PRIVATE_PREFIX = "_"
-"""It marks a program's notes on a checkpoint, such as `_name_or_path` or an exporter's version."""
+"""The prefix of a program's notes on a checkpoint, such as `_name_or_path` or an exporter's version."""
 _MAX_NAMES = 12
 
 
