@@ -67,7 +67,7 @@ _PRELUDE = """\
 {%- for message in messages -%}
   {%- set content = '' + (message.content or '') -%}
   {%- if message.role == 'system' %}{% set _ = chat.system.append(content) %}{% endif -%}
-  {%- if chat.messages and chat.messages[-1].role == message.role != 'tool' and not message.tool_calls -%}
+  {%- if chat.messages and chat.messages[-1].role == message.role != 'tool' and not HAS_CALLS -%}
     {%- set earlier = chat.messages.pop() -%}
     {%- set _ = chat.messages.append(dict(earlier, content=earlier.content + '\\n\\n' + content)) -%}
   {%- else -%}
@@ -98,7 +98,8 @@ def to_jinja(source: str) -> str:
     translator.read(source)
     fields = translator.fields
     # The server looks for these variables' names in a template, so they appear only if the Go template reads them.
-    prelude = _PRELUDE + (_THINKING if fields & {"Think", "IsThinkSet"} else _NO_THINKING)
+    prelude = _PRELUDE.replace("HAS_CALLS", "message.tool_calls" if "ToolCalls" in fields else "false")
+    prelude += _THINKING if fields & {"Think", "IsThinkSet"} else _NO_THINKING
     if "ThinkLevel" in fields:
         prelude += _THINKING_LEVEL
     if "Messages" in fields:

@@ -103,6 +103,11 @@ def test_a_call_that_follows_an_answer_is_kept():
     assert '"name": "f"' in obeying(WITH_TOOLS).apply_chat_template([*chat("u1", "a1"), call])
 
 
+@pytest.mark.parametrize("source", [EACH_TURN, RESTATED])
+def test_a_template_without_calls_is_not_taken_for_one_with_an_unknown_format(source):
+    assert not probe_template(obeying(source, own="")).has_unknown_format
+
+
 def test_only_new_words_displace_a_template_that_alone_has_tools():
     own = "{{ tools or '' }}" + OWN
     reordered = "[user]{{ .Prompt }}[end]{{ if .System }}[system]{{ .System }}[end]{{ end }}[assistant]"
