@@ -35,7 +35,10 @@ _ACCESS_FLAGS = ("--api-key-file", "--no-api-key")
 
 
 def add_missing(cluster: ClusterSpec) -> ClusterSpec:
-    """Return the cluster with a generated key for each unprotected link and endpoint beyond loopback."""
+    """Return the cluster with a generated key for each unprotected link and endpoint beyond loopback.
+
+    Raises UserError if only some of the router's groups would get an API key.
+    """
     services = dict(cluster.services)
     for flag, names in (
         ("--secret-file", _find_services_needing_secret(cluster)),
@@ -162,7 +165,12 @@ def _find_services_needing_api_key(cluster: ClusterSpec) -> set[str]:
     if cluster.router and exposed_names.intersection(cluster.router.routes_to):
         exposed_names.update(cluster.router.routes_to)
     names = {name for name in exposed_names if not _has_chosen_access(cluster, groups[name])}
-    if cluster.router and names.issuperset(cluster.router.routes_to):
+    if cluster.router and (guarded_names := names.intersection(cluster.router.routes_to)):
+        if open_names := set(cluster.router.routes_to) - guarded_names:
+            raise UserError(
+                f"behind the router, {min(guarded_names)} would ask for an API key, but not {min(open_names)}: "
+                "give `no_api_key` to all of its groups, or to none"
+            )
         names.add(cluster.router.name)
     return names
 

@@ -64,6 +64,14 @@ def test_a_pool_s_metrics_take_the_keys_of_its_group(parse, group, pool, expecte
     assert ("--no-api-key" in cluster.services["p"].options) == (expected is None)
 
 
+def test_a_router_s_groups_are_all_open_or_all_guarded(parse):
+    text = "router: {}\ngroups: {g: {ranks: [a], no_api_key: true}, h: {ranks: [b]}}"
+    with pytest.raises(UserError, match="h would ask for an API key, but not g: give `no_api_key` to all"):
+        parse(SSH + text)
+    on_loopback = parse(text.replace("[b]", "[a]"))
+    assert not generated_keys.list_names(on_loopback.services.values())
+
+
 def test_a_worker_s_host_without_the_key_file_passes_preflight_with_a_warning(tmp_path):
     facts = inspection._inspect_key_file("--api-key-file", str(tmp_path / "missing"), "salt", "worker")
     assert "only /health and /ready" in facts["warning"]
