@@ -302,7 +302,7 @@ def _default_url() -> str:
 def _find_status_access(url: str, api_key: str | None) -> tuple[str, dict[str, str]]:
     """Return the URL at which to ask for the status of `url`, and the headers with which a server shows all of it."""
     from dspark.app.launcher import local_keys
-    from dspark_spark.requests import status_token
+    from dspark.process.access import status_token
 
     own_url, token = local_keys.find_status_token(url)
     headers = {status_token.HEADER: token} if token else {}

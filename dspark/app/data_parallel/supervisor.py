@@ -36,10 +36,10 @@ from dspark.app.launcher.role_commands import RoleCommand
 from dspark.app.launcher.router_runner import RouterRunner, add_runner
 from dspark.app.serving import endpoints, ports
 from dspark.errors import UserError
+from dspark.process.access import status_token
 from dspark.process.files import temporary_folder
 from dspark.process.memory import garbage
 from dspark_proto.transports.settings_files import SettingsFile
-from dspark_spark.requests import status_token
 
 logger = logging.getLogger(__name__)
 

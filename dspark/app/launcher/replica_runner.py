@@ -24,9 +24,9 @@ from dspark.app.launcher.state import POLL_S, ClusterFolder
 from dspark.app.serving.common_kv import ReplicaKvAdvice
 from dspark.errors import GroupBrokenError, UserError
 from dspark.models.identity import ModelIdentity, describe_difference
-from dspark.process.access import secret_files
+from dspark.process.access import secret_files, status_token
 from dspark.process.children.restart import FailureHistory, RestartPolicy
-from dspark_spark.requests import router_protocol, status_token
+from dspark_spark.requests import router_protocol
 
 PROBE_INTERVAL_S = 0.5
 RECONNECT_S = 2.0

@@ -33,8 +33,7 @@ from dspark.app.launcher.replica_runner import ClusterContext, ReplicaRunner, ad
 from dspark.app.launcher.rolling import SupervisedRollout
 from dspark.app.launcher.router_runner import add_runner, find_routers
 from dspark.errors import UserError
-from dspark.process.access import secret_files
-from dspark_spark.requests import status_token
+from dspark.process.access import secret_files, status_token
 
 # The exit codes of `dspark launch`.
 FAILED = 1

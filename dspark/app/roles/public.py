@@ -10,8 +10,8 @@ from dspark.app.pairing.network import store_folder
 from dspark.app.roles.request import ServeRequest
 from dspark.app.serving import endpoints, ports
 from dspark.errors import UserError
+from dspark.process.access import status_token
 from dspark.startup.settings import JoiningOptions
-from dspark_spark.requests import status_token
 
 
 def register(request: ServeRequest, endpoint: endpoints.BoundEndpoint, target: str | None) -> endpoints.BoundEndpoint:

@@ -27,9 +27,9 @@ from dspark.app.console import say
 from dspark.errors import UserError
 from dspark.models.identity import WEIGHTS
 from dspark.process import http_client
+from dspark.process.access import status_token
 from dspark.startup.request import AUTO, given_or
 from dspark.startup.settings import ModelOptions
-from dspark_spark.requests import status_token
 
 if TYPE_CHECKING:
     from dspark.startup.pair import ModelPair

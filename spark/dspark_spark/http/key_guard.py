@@ -10,12 +10,13 @@ import msgspec
 from starlette.datastructures import Headers
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
+from dspark.process.access import status_token
 from dspark.process.access.api_keys import NO_VALID_KEY, KeyFile, find_accepted_digest, key_digests
 from dspark.startup.settings import HttpOptions
 from dspark_spark import page_files
 from dspark_spark.http.middleware import access_record
 from dspark_spark.http.settings import EndpointSettings
-from dspark_spark.requests import router_protocol, status_token
+from dspark_spark.requests import router_protocol
 from dspark_spark.requests.errors import ApiError, json_response
 
 HEALTH_PATHS = frozenset({"/health", "/ready"})

@@ -26,7 +26,9 @@ replica crashed, and so may be the cause. A moved stream that has got no respons
 The router needs to understand only the entries below. `dspark_spark.http.journal` defines all other entries.
 """
 
-SECRET_VARIABLE = "DSPARK_RELAY_SECRET"
+from dspark.process.access import status_token
+
+SECRET_VARIABLE = status_token.ROUTER_SECRET_VARIABLE
 TARGET_VARIABLE = "DSPARK_CLUSTER_TARGET"
 TLS_REQUEST = b"OPTIONS /dspark-router-tls HTTP/1.1\r\n\r\n"
 TLS_STATUS = 202

@@ -9,10 +9,11 @@ import pytest
 from dspark.app.serving import common_kv, model_setup
 from dspark.app.serving.common_kv import KvSettings, ReplicaKvAdvice
 from dspark.errors import UserError
+from dspark.process.access import status_token
 from dspark.process.memory import host_memory
 from dspark.random_models.tiny_pair import write_target
 from dspark.startup.settings import ModelOptions
-from dspark_spark.requests import router_protocol, status_token
+from dspark_spark.requests import router_protocol
 
 MIB = 1 << 20
 MODEL_TOKENS = 131_072

@@ -8,12 +8,12 @@ from starlette.responses import JSONResponse
 from starlette.routing import Route
 from starlette.testclient import TestClient
 
-from dspark.process.access import api_keys
+from dspark.process.access import api_keys, status_token
 from dspark.startup.settings import HttpOptions
 from dspark_spark.http import EndpointSettings
 from dspark_spark.http.app import guarded_app
 from dspark_spark.http.placeholder import PlaceholderServer
-from dspark_spark.requests import router_protocol, status_token
+from dspark_spark.requests import router_protocol
 
 SECRET = "the router's secret"
 HASHED_KEY = HttpOptions(api_key=[f"sha256:{api_keys.digest(b'hush').hex()}"])

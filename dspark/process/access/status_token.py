@@ -11,8 +11,7 @@ import hmac
 import os
 import secrets
 
-from dspark_spark.requests import router_protocol
-
+ROUTER_SECRET_VARIABLE = "DSPARK_RELAY_SECRET"
 HEADER = "x-dspark-status-token"
 """A router passes this header on like an API key, and never adds it."""
 
@@ -21,7 +20,7 @@ _OWN_SECRET = secrets.token_hex(32)
 
 def read_secret() -> str:
     """Return the router's secret from the environment, or else one that only this process knows."""
-    return os.environ.get(router_protocol.SECRET_VARIABLE) or _OWN_SECRET
+    return os.environ.get(ROUTER_SECRET_VARIABLE) or _OWN_SECRET
 
 
 def derive(secret: str) -> str:
