@@ -381,6 +381,10 @@ def test_what_is_not_computed_is_refused_by_name(case, fields, made):
 def test_files_that_the_config_does_not_imply_are_refused(made, target, tmp_path):
     made("dflash 2")[0].save(tmp_path)
     rewrite(tmp_path, lambda raw: raw | {"architectures": ["DFlashDraftModel"]})
+    with pytest.raises(UserError, match="conv_kernel_size 3 is not supported"):
+        loaded(tmp_path, target)
+    switched_off = {"conv_kernel_size": 0, "selector_rank": 0}
+    rewrite(tmp_path, lambda raw: raw | {"dflash_config": raw["dflash_config"] | switched_off})
     with pytest.raises(UserError, match=r"candidate_selector|_conv"):
         loaded(tmp_path, target)
     (tmp_path / "mask_embedding.pt").touch()
