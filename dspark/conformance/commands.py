@@ -16,6 +16,7 @@ from dspark.conformance import wire_commands
 from dspark.conformance.wrong_usage import ConformanceGroup
 from dspark.startup.settings import LinkOptions
 from dspark.startup.settings.common import Json, Target
+from dspark.startup.settings.model import checkpoint_line_option
 
 if TYPE_CHECKING:
     from dspark_proto.conformance import Peer
@@ -173,6 +174,7 @@ def conformance_facts(
     digest_whole_files: Annotated[
         bool, typer.Option("--digest-whole-files", help="Give this if the verifier runs with it.")
     ] = False,
+    checkpoint_line: Annotated[str | None, checkpoint_line_option("Give this if the verifier runs with it.")] = None,
 ) -> None:
     """Print the identities that a verifier of this target says in HELLO, as a facts file."""
     if draft_identity is not None and drafter is not None:
@@ -180,9 +182,10 @@ def conformance_facts(
     if taps and draft_identity is None:
         raise typer.BadParameter("--taps needs --draft-identity: a checkpoint names its own taps")
     from dspark.conformance import identities
+    from dspark.targets.checkpoint_line import in_line
     from dspark.targets.outline import open_outline
 
-    source = open_outline(target, digest_whole_files)
+    source = in_line(open_outline(target, digest_whole_files), checkpoint_line)
     if draft_identity is None:
         typer.echo(identities.for_checkpoint(source, target, drafter))
     else:

@@ -28,6 +28,7 @@ from dspark.models.engines.engine import AUTO, ModelEngineOptions
 from dspark.models.engines.footprint import Footprint
 from dspark.models.engines.shares import Shareable
 from dspark.models.segments import EMBEDDING_TAP, FINAL_NORM, Logits, Taps, Target
+from dspark.targets.checkpoint_line import is_line
 from dspark.targets.identity import token_map_hash
 from dspark.targets.outline import TargetOutline
 from dspark_proto import Compatibility, Dtype, Lane
@@ -144,14 +145,27 @@ def wire_tap_layers(target_layer_ids: Sequence[int]) -> tuple[int, ...]:
 
 
 def build_compatibility(
-    spec: DrafterSpec, target: TargetOutline, tokenizer_hash: bytes, draft_identity: str, draft_ids_hash: bytes = b""
+    spec: DrafterSpec,
+    target: TargetOutline,
+    tokenizer_hash: bytes,
+    draft_identity: str,
+    draft_ids_hash: bytes = b"",
+    *,
+    is_part_of_target: bool = False,
 ) -> Compatibility:
-    """Return the identity of a drafter in HELLO. Without `draft_ids_hash`, it drafts the target's whole vocabulary."""
+    """Return the identity of a drafter in HELLO. Without `draft_ids_hash`, it drafts the target's whole vocabulary.
+
+    A drafter that `is_part_of_target`, as an MTP head is, has other files in each checkpoint of a line. So the line
+    stands for its weights too.
+    """
+    target_identity = target.identity()
+    if is_line(target_identity) and (is_part_of_target or FINAL_NORM in spec.target_layer_ids):
+        draft_identity = target_identity
     return Compatibility(
         vocab_size=spec.vocab_size,
         token_map_hash=draft_ids_hash or token_map_hash(np.arange(spec.vocab_size)),
         draft_identity=draft_identity,
-        target_identity=target.identity(),
+        target_identity=target_identity,
         tokenizer_hash=tokenizer_hash,
         tap_layers=wire_tap_layers(spec.target_layer_ids),
         tap_dtype=Dtype.BF16,

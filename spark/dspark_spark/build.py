@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, NamedTuple, cast
 
 from msgspec import Struct, field
 
+from dspark.drafters.answers.folder import identify_target
 from dspark.drafters.answers.memory import AnswerMemory
 from dspark.images.interface import ImageEncoder, NoImageEncoder
 from dspark.models.config import ModelConfigError
@@ -318,7 +319,8 @@ def _open_answer_memory(
     memory = None
     if is_asked and lookup and lookup.searches_request_text and max_requests != 0:
         memory = AnswerMemory(max_requests)
-    return EarlierAnswers(memory, pair.engine.description.vocab_size, folder, pair.outline.identity() if folder else "")
+    target = identify_target(pair.outline, settings.model.checkpoint_line) if folder else ""
+    return EarlierAnswers(memory, pair.engine.description.vocab_size, folder, target)
 
 
 def _estimate_wait_times(pair: ModelPair, settings: SparkSettings) -> ExpectedTimes:
@@ -353,6 +355,7 @@ def _connect_drafters(
         options.decoding.draft_deadline_ms,
         options.link.allow_v1,
         settings.local_drafter if isinstance(settings.local_drafter, InProcessDrafter) else None,
+        settings.model.checkpoint_line,
     )
     if settings.local_drafter or settings.list_paired_machines:
         return open_with_local_drafter(

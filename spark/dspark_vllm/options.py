@@ -16,6 +16,7 @@ from pydantic import AfterValidator, BaseModel, BeforeValidator, ConfigDict, Fie
 from dspark.errors import UserError
 from dspark.process.files.user_folders import expand_home
 from dspark.startup.capacity import WORKER_SLOTS
+from dspark.targets.checkpoint_line import check_name
 from dspark_proto.limits import DEADLINE_MS_MAX, POSITION_MAX
 from dspark_proto.transports import CurveFiles, Security, TlsFiles, TransportError
 from dspark_proto.transports.curve import read_public_keys, read_secret_key
@@ -39,6 +40,7 @@ class PluginOptions(BaseModel):
     drafter: str | None = Field(default=None, min_length=1)
     target: str | None = Field(default=None, min_length=1)
     digest_whole_files: bool = False
+    checkpoint_line: Annotated[str, AfterValidator(check_name)] | None = None
     draft_deadline_ms: int = Field(default=1000, ge=1, le=DEADLINE_MS_MAX)
     worker_slots: int | None = Field(default=None, ge=1)
     worker_context: int = Field(default=2048, ge=64)

@@ -114,6 +114,7 @@ class RemoteSpeculator(BaseSpeculator):
                     worker_context=options.worker_context,
                     store=self._tap_store,
                     audit_rate=options.audit_rate,
+                    checkpoint_line=options.checkpoint_line,
                 )
             )
         metrics = ServerMetrics(client.drafter.depth)

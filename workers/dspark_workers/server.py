@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING
 from msgspec import Struct
 
 from dspark import system
-from dspark.drafters.answers.folder import AnswerFile
+from dspark.drafters.answers.folder import AnswerFile, identify_target
 from dspark.drafters.answers.memory import AnswerMemory
 from dspark.drafters.draft_model import ModelSpec, takes_shortlist
 from dspark.drafters.draft_window import MIN_DRAFT_WINDOW, window_of, with_draft_window
@@ -45,6 +45,7 @@ from dspark.startup.plan import MemoryPlan, make_plan
 from dspark.startup.request import AUTO, given_or
 from dspark.startup.settings import AnswerMemoryOptions, DraftingOptions, ModelOptions, WorkerHttp
 from dspark.targets import token_table
+from dspark.targets.checkpoint_line import in_line
 from dspark.targets.outline import TargetOutline, open_outline
 from dspark_proto import HelloParameters, LocalProtocolError, spoken_versions
 from dspark_proto.auth import Authentication
@@ -273,7 +274,8 @@ def _load_worker(
     at_exit: AtExit,
 ) -> Worker:
     """Load the drafter, and return a worker with the handshake parameters that fit it."""
-    compatibility = spec.compatibility(target, token_table.of_target(target).digest)
+    line = settings.model.checkpoint_line
+    compatibility = spec.compatibility(in_line(target, line), token_table.of_target(target).digest)
     parameters = HelloParameters(
         compatibility,
         epoch=secrets.randbits(64),
@@ -291,7 +293,7 @@ def _load_worker(
     answers_folder = settings.remembering.answers_folder
     answers = AnswerMemory() if settings.remembering.remember_answers or answers_folder else None
     if answers_folder:
-        at_exit(AnswerFile(answers_folder, "worker", compatibility.target_identity, answers).close)
+        at_exit(AnswerFile(answers_folder, "worker", identify_target(target, line), answers).close)
     worker = Worker(
         kind.load(spec.location, target, loading),
         parameters,
@@ -302,7 +304,7 @@ def _load_worker(
         ahead=settings.drafting.work_ahead.value,
         answers=answers,
     )
-    worker.log.names = ModelNames(target.name, spec.location.as_posix())
+    worker.log.names = ModelNames(in_line(target, line).name, spec.location.as_posix())
     if settings.parent_pid is not None or loading.colocated_target:  # whoever started this worker reports these events
         worker.log.routine_level = logging.DEBUG
     return worker

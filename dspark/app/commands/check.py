@@ -16,6 +16,7 @@ from dspark.app.serving import link_keys
 from dspark.errors import UserError
 from dspark.process.files.user_folders import expand_home
 from dspark.startup.settings import LinkOptions, common
+from dspark.startup.settings.model import checkpoint_line_option
 
 if TYPE_CHECKING:
     from dspark.app.diagnostics.worker_check import WorkerCheckReport
@@ -38,6 +39,9 @@ def check(
     digest_whole_files: Annotated[
         bool, typer.Option("--digest-whole-files", help="With --target: give this if the worker runs with it.")
     ] = False,
+    checkpoint_line: Annotated[
+        str | None, checkpoint_line_option("With --target: give this if the worker runs with it.")
+    ] = None,
     timeout: Annotated[float, typer.Option(min=0.05, max=600, help="How many seconds to wait for each answer.")] = 1.0,
     replay: Annotated[
         Path | None,
@@ -54,10 +58,12 @@ def check(
     """
     from dspark.app.diagnostics import worker_check
 
-    if target is None and (drafter or digest_whole_files):
-        raise UserError("--drafter and --digest-whole-files belong to a target: give --target too")
+    if target is None and (drafter or digest_whole_files or checkpoint_line):
+        raise UserError("--drafter, --digest-whole-files and --checkpoint-line belong to a target: give --target too")
     security = link_keys.link_security(link)
-    expected_models = None if target is None else _describe_expected_models(target, drafter, digest_whole_files)
+    expected_models = None
+    if target is not None:
+        expected_models = _describe_expected_models(target, drafter, digest_whole_files, checkpoint_line)
     compare_with_recording = None if replay is None else _load_replay(replay)
     report = worker_check.check(address, security, timeout, expected_models, link.allow_v1)
     if compare_with_recording is not None and report.problem is None:
@@ -75,17 +81,18 @@ def _load_replay(path: Path) -> Callable[[WorkerCheckReport, Security], None]:
 
 
 def _describe_expected_models(
-    target: str, drafter: str | None, digest_whole_files: bool
+    target: str, drafter: str | None, digest_whole_files: bool, checkpoint_line: str | None
 ) -> tuple[Compatibility, ModelNames]:
     """Return the digests and sizes that a worker of this target and drafter must have, and the models' names."""
     from dspark.hub import hub
     from dspark.process.access.refusals import ModelNames
     from dspark.startup.drafter_choice import default_drafter
     from dspark.startup.speculative import SpeculativeConfig, resolve
+    from dspark.targets.checkpoint_line import in_line
     from dspark.targets.identity import tokenizer_hash
     from dspark.targets.outline import open_outline
 
-    target_outline = open_outline(target, digest_whole_files)
+    target_outline = in_line(open_outline(target, digest_whole_files), checkpoint_line)
     drafter = hub.canonical_name(drafter) if drafter else default_drafter(target, "--drafter ORG/NAME")
     resolved_drafter = resolve(SpeculativeConfig(model=drafter), target, target_outline.config)
     assert resolved_drafter is not None

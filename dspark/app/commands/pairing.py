@@ -26,7 +26,8 @@ if TYPE_CHECKING:
 
 def register(app: typer.Typer) -> None:
     # The host decides these options, or they do not apply to a drafter's process.
-    host_options = ["target", "slots", "digest_whole_files", *ModelOptions.TARGET_ONLY, *ModelOptions.DRAFT_ONLY]
+    host_options = ["target", "slots", "digest_whole_files", "checkpoint_line"]
+    host_options += [*ModelOptions.TARGET_ONLY, *ModelOptions.DRAFT_ONLY]
     app.command()(binding.command(join, without=["access_log", *host_options]))
     app.command()(pairings)
 

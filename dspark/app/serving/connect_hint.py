@@ -37,6 +37,8 @@ def lines(settings: WorkerSettings, endpoint: str) -> list[str]:
         words += ["--drafter", settings.drafter.as_posix()]
     if settings.model.digest_whole_files:
         words.append("--digest-whole-files")
+    if settings.model.checkpoint_line:
+        words += ["--checkpoint-line", settings.model.checkpoint_line]
     words += _security_arguments(settings.security)
     if secret_file := settings.security.psk_file:
         remarks.insert(0, f"Copy {secret_file} into the folder where you run it.")

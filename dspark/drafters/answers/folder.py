@@ -26,6 +26,9 @@ import numpy as np
 from dspark import system
 from dspark.drafters.answers.memory import MAX_SCOPES, SCOPE_TOKENS, AnswerMemory, Tokens
 from dspark.errors import UserError
+from dspark.targets.checkpoint_line import in_line
+from dspark.targets.identity import tokenizer_hash
+from dspark.targets.outline import TargetOutline
 
 logger = logging.getLogger(__name__)
 
@@ -39,10 +42,18 @@ _SCOPE_HEADER = struct.Struct("<QI")
 _MAX_FILE_BYTES = len(_MAGIC) + _SECRET_BYTES + MAX_SCOPES * (_SCOPE_HEADER.size + 4 * SCOPE_TOKENS) + _CHECKSUM_BYTES
 
 
+def identify_target(target: TargetOutline, checkpoint_line: str | None) -> str:
+    """Return what an `AnswerFile` belongs to: the target's weights, or else its line and the meaning of its tokens."""
+    if checkpoint_line is None:
+        return target.identity()
+    line_identity = in_line(target, checkpoint_line).identity()
+    return f"{line_identity} {target.config.vocab_size} {tokenizer_hash(target.tokenizer()).hex()}"
+
+
 class AnswerFile:
     """This process's file of answers, which is loaded into `memory` and written back in a background thread.
 
-    `target` is the target's identity. `memory` is None for a verifier that only stores its `secret`. Workers may share
+    `target` is from `identify_target`. `memory` is None for a verifier that only stores its `secret`. Workers may share
     a folder, and each takes the first file that no other has locked. Raises UserError if the folder cannot be used.
     """
 

@@ -78,7 +78,7 @@ class V4Spec(Struct, frozen=True):
 
     def compatibility(self, target: TargetOutline, tokenizer_hash: bytes) -> Compatibility:
         digest = weights_identity(self.checkpoint.files, target.digest_whole_files, of_drafter=True)
-        return build_compatibility(self, target, tokenizer_hash, digest)
+        return build_compatibility(self, target, tokenizer_hash, digest, is_part_of_target=True)
 
 
 def inside(target_name: str, revision: str | None = None, outline: TargetOutline | None = None) -> str | None:

@@ -48,6 +48,9 @@ _DRAFTER_REMEDY = "give both the same --drafter"
 _SHOWN_DIGEST_CHARS = REMARK_AFTER
 _WHOLE_FILES_MARKER = "digest-whole-files:"
 """The marker in a digest that covers every byte of the weights, and not only each file's beginning and end."""
+_LINE_PREFIX = "line:"
+"""The beginning of a target's identity that is the name of a line of checkpoints, and no digest."""
+_LINE_REMEDY = ", or the same --checkpoint-line if they are checkpoints of one model"
 _OTHER_TARGET_PREFIX = "my target is "
 _SAME_TARGET_PREFIX = "same target, drafter "
 _DEFAULT_TARGETS = {
@@ -74,7 +77,7 @@ def remark(ours: Compatibility, theirs: Compatibility, names: ModelNames) -> str
     A REJECT names only the first difference, and the drafter is compared before the target. The remark is empty if the
     two ends digest their weights in different ways, because the digests then say nothing.
     """
-    if (_WHOLE_FILES_MARKER in ours.target_identity) != (_WHOLE_FILES_MARKER in theirs.target_identity):
+    if _are_digested_differently(ours.target_identity, theirs.target_identity):
         return ""
     if (ours.target_identity, ours.tokenizer_hash) == (theirs.target_identity, theirs.tokenizer_hash):
         return _SAME_TARGET_PREFIX + "/".join(PurePath(names.drafter).parts[-2:])
@@ -110,14 +113,15 @@ def explain_to_worker(
     if not sent_remark.startswith(_OTHER_TARGET_PREFIX):
         return explain(code, found.field, found.local, found.peer, names, same_target=bool(sent_remark))
     if peer_name == names.target:
-        return _explain_other_target(peer_name, names)
+        return _explain_other_target(peer_name, names) + _suggest_line(found.field, names)
     peer_target = (
         _DEFAULT_TARGETS.get(peer_identity)
         or peer_name
         or f"another (digest {peer_identity[:_SHOWN_DIGEST_CHARS]}; its log names it)"
     )
     our_target = sent_remark.removeprefix(_OTHER_TARGET_PREFIX)
-    return f"its target is {peer_target}, and this worker's is {our_target}: give both the same --target"
+    remedy = f"give both the same --target{_suggest_line(found.field, names)}"
+    return f"its target is {peer_target}, and this worker's is {our_target}: {remedy}"
 
 
 def explain(code: ErrorCode, field: str, here: str, there: str, names: ModelNames, same_target: bool = False) -> str:
@@ -129,17 +133,19 @@ def explain(code: ErrorCode, field: str, here: str, there: str, names: ModelName
     if here not in (DRAFTER_NEEDS_2_1, DRAFTER_NEEDS_2_2):
         here, _, worker_remark = here.partition(REMARK)
     if worker_remark.startswith(_OTHER_TARGET_PREFIX):
-        return _explain_other_target(worker_remark.removeprefix(_OTHER_TARGET_PREFIX), names)
+        return _explain_other_target(worker_remark.removeprefix(_OTHER_TARGET_PREFIX), names) + _suggest_line(
+            field, names
+        )
     if code is ErrorCode.BAD_VERSION and (remedy := _explain_other_kind(here, there, names)):
         return remedy
     if code in _REMEDIES:
         return _REMEDIES[code]
-    if (_WHOLE_FILES_MARKER in here) != (_WHOLE_FILES_MARKER in there):
+    if _are_digested_differently(here, there):
         return "only one end has --digest-whole-files: give it to both or to neither"
     if field in _DRAFTER_FIELDS and (worker_remark or same_target):
         return _explain_other_drafter(worker_remark or _SAME_TARGET_PREFIX, names)
     if field in _TARGET_FIELDS:
-        remedy = f"its target is not {names.target or 'ours'}: give both the same --target"
+        remedy = f"its target is not {names.target or 'ours'}: give both the same --target{_suggest_line(field, names)}"
     elif field in _DRAFTER_FIELDS:
         remedy = _explain_other_drafter("", names)
     else:
@@ -148,6 +154,22 @@ def explain(code: ErrorCode, field: str, here: str, there: str, names: ModelName
     if here or there:
         values = f" is {here[:_SHOWN_DIGEST_CHARS] or 'none'} here, {there[:_SHOWN_DIGEST_CHARS] or 'none'} there"
     return f"{remedy} ({code.counter}: {field}{values})"
+
+
+def _are_digested_differently(here: str, there: str) -> bool:
+    """Return whether two identities are digests, of which only one covers whole files."""
+    if here.startswith(_LINE_PREFIX) or there.startswith(_LINE_PREFIX):
+        return False
+    return (_WHOLE_FILES_MARKER in here) != (_WHOLE_FILES_MARKER in there)
+
+
+def _suggest_line(field: str, names: ModelNames) -> str:
+    """Return the end of the remedy for two targets, if their first difference may be that of a training step.
+
+    An MTP head is stored with its target, and is compared first.
+    """
+    is_other_head = field == "draft_identity" and names.drafter.startswith("mtp:")
+    return _LINE_REMEDY if field == "target_identity" or is_other_head else ""
 
 
 def _explain_other_target(peer_target: str, names: ModelNames) -> str:

@@ -6,7 +6,7 @@ A *slot* holds one running request, so --slots is vLLM's --max-num-seqs.
 
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Annotated, ClassVar, Literal
+from typing import Annotated, Any, ClassVar, Literal
 
 from typer import BadParameter, Option
 
@@ -15,6 +15,7 @@ from dspark.startup.capacity import VERIFIER_SLOTS, WORKER_SLOTS
 from dspark.startup.request import AUTO, Auto
 from dspark.startup.settings import common
 from dspark.startup.settings.common import PARSED_AUTO
+from dspark.targets.checkpoint_line import check_name
 
 MIN_BATCH_TOKENS = 64
 """The smallest batch that can be requested. It holds all of one request's draft tokens, which must not be divided."""
@@ -26,6 +27,18 @@ def _check_utilization(share: float | None) -> float | None:
     if share is not None and not 0 < share <= 1:
         raise BadParameter("give a share above 0 and up to 1, such as 0.9")
     return share
+
+
+def checkpoint_line_option(text: str) -> Any:
+    """Declare --checkpoint-line, with this help."""
+    return Option(callback=_check_line_name, metavar="NAME", help=text)
+
+
+def _check_line_name(name: str | None) -> str | None:
+    try:
+        return None if name is None else check_name(name)
+    except ValueError as error:
+        raise BadParameter(str(error)) from None
 
 
 @dataclass(frozen=True, slots=True)
@@ -94,6 +107,13 @@ class ModelOptions:
             "ends. Give it to both.",
         ),
     ] = False
+    checkpoint_line: Annotated[
+        str | None,
+        checkpoint_line_option(
+            "A name for all checkpoints of one training run. It stands for the target's weights in the handshake and "
+            "for --answers-folder, so workers and remembered answers outlast a training step. Give it to both ends."
+        ),
+    ] = None
     allow_zero_weights: common.AllowZeroWeights = False
     enable_prefix_caching: Annotated[
         bool, Option(help="Reuse the longest prefix of a prompt that an earlier request has computed.")

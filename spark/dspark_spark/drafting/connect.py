@@ -48,17 +48,28 @@ def connect(
     cache_taps: bool = True,
     audit_rate: float = 1.0,
     store: TapStore | None = None,
+    checkpoint_line: str | None = None,
 ) -> Iterator[DraftClient]:
     """Open a client for up to `slots` running requests, without waiting for a worker. Raises UserError.
 
     `workers` lists addresses, or is a workers file that is watched for changes. `worker_context` is the workers'
     `--max-context`. With `cache_taps`, taps are kept for hits in the engine's prefix cache, within `tap_memory_gib`.
     An engine that must allocate this memory earlier passes a `store` from `new_tap_store` instead.
+    `checkpoint_line` is the workers' `--checkpoint-line`.
     """
     if store is None and drafter.config.tap_width:
         store = new_tap_store(tap_memory_gib, drafter, slots, cache_taps)
     link_slots = min(slots, SLOTS_MAX)
-    maker = MemberMaker(target, target.tokenizer(), drafter, security, link_slots, deadline_ms, allow_v1=False)
+    maker = MemberMaker(
+        target,
+        target.tokenizer(),
+        drafter,
+        security,
+        link_slots,
+        deadline_ms,
+        allow_v1=False,
+        checkpoint_line=checkpoint_line,
+    )
     link, watch = open_links(maker, workers)
     try:
         if watch is not None:
@@ -145,10 +156,13 @@ def open_with_local_drafter(
     """
 
     def member_at(endpoint: str) -> PoolMember:
-        security = NO_SECURITY  # the endpoint of a paired machine is in this process, and the pairing protects the rest
         if local_drafter is not None and endpoint in local_drafter.endpoints:
-            security = local_drafter.security_of(endpoint)
-        return replace(maker, security=security).make([WorkerLine(endpoint)])[0]
+            endpoint_maker = replace(maker, security=local_drafter.security_of(endpoint))
+        else:
+            # The endpoint of a paired machine is in this process, and the pairing protects the rest.
+            # That machine has the very files that this server started with, and names them by their digest.
+            endpoint_maker = replace(maker, security=NO_SECURITY, checkpoint_line=None)
+        return endpoint_maker.make([WorkerLine(endpoint)])[0]
 
     if local_drafter is not None and not named and joined is None:
         return _link_or_pool([replace(member_at(endpoint), place="own") for endpoint in local_drafter.endpoints]), None

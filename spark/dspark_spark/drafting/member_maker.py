@@ -20,6 +20,7 @@ from dspark.models.segments import Target
 from dspark.models.text.tokenizer import ChatTokenizer
 from dspark.startup.drafter_inputs import guess_tap_streams
 from dspark.startup.speculative import ResolvedDrafter
+from dspark.targets.checkpoint_line import in_line
 from dspark.targets.identity import tokenizer_hash
 from dspark.targets.outline import TargetOutline
 from dspark_proto import Compatibility, HelloParameters, spoken_versions
@@ -65,6 +66,8 @@ class MemberMaker(Struct, frozen=True):
     """Whether a worker that refuses protocol version 2 is offered version 1."""
     own: InProcessDrafter | None = None
     """The drafter that runs inside this process, if any."""
+    checkpoint_line: str | None = None
+    """The name that stands for the target's weights in HELLO, if any."""
 
     def make(self, lines: Sequence[WorkerLine]) -> list[PoolMember]:
         """Return a member for each line. Raises UserError for an unusable secret, address or checkpoint."""
@@ -92,7 +95,8 @@ class MemberMaker(Struct, frozen=True):
         if in_process_drafter:
             connect = in_process_drafter.connect
         location = config.location.as_posix()
-        return PoolMember(line.address, parameters, self.deadline_ms, connect, location, self.source.name)
+        target_name = in_line(self.source, self.checkpoint_line).name
+        return PoolMember(line.address, parameters, self.deadline_ms, connect, location, target_name)
 
     def _check_transport(self, line: WorkerLine) -> None:
         try:
@@ -104,7 +108,9 @@ class MemberMaker(Struct, frozen=True):
         """Return the configuration of the checkpoint that this worker serves, and how HELLO describes it."""
         try:
             config = self.drafter.config if line.drafter is None else self._other_config(line.drafter)
-            return config, config.compatibility(self.source, tokenizer_hash(self.tokenizer))
+            return config, config.compatibility(
+                in_line(self.source, self.checkpoint_line), tokenizer_hash(self.tokenizer)
+            )
         except UserError as error:
             if line.drafter is None:
                 raise
