@@ -60,6 +60,7 @@ DEFAULTS = IdentityPart(
         "--repeat-penalty",
         "--max-tokens",
         "--reasoning-budget",
+        "--logprobs-mode",
     ),
 )
 PARTS = (WEIGHTS, CONFIG, TOKENIZER, ENCODER, TEMPLATE, DEFAULTS)

@@ -1,4 +1,4 @@
-"""Computes the logprobs that clients get: of the target's raw logits, before penalties, temperature and truncation."""
+"""Computes the logprobs that clients get from a row of logits, which may be raw or from `process_logits`."""
 
 import math
 from collections.abc import Sequence
@@ -9,7 +9,7 @@ import numpy as np
 from dspark.native import portable_math
 from dspark.sampling.exponential import exponentiate
 from dspark.sampling.processors import LogitsError
-from dspark.sampling.row import Float32s
+from dspark.sampling.row import Float32s, Float64s
 
 LOWEST = -9999.0
 """The logprob of a token that cannot occur, as OpenAI reports it, since JSON has no infinity."""
@@ -36,7 +36,7 @@ class LogprobReader:
     def __init__(self, vocab: int) -> None:
         self._weights = np.empty(vocab, np.float64)
 
-    def read(self, logits: Float32s, token: int, top: int, named: Sequence[int] = ()) -> TokenLogprob:
+    def read(self, logits: Float32s | Float64s, token: int, top: int, named: Sequence[int] = ()) -> TokenLogprob:
         """Return the logprob of `token`, and of the `named` tokens or else the `top` likeliest. Raises LogitsError."""
         peak = float(logits.max())
         logit = logits.item(token)
@@ -55,7 +55,7 @@ class LogprobReader:
         return TokenLogprob(token, max(LOWEST, logit - log_normaliser), rank, top_logprobs)
 
 
-def _likeliest(logits: Float32s, count: int) -> list[int]:
+def _likeliest(logits: Float32s | Float64s, count: int) -> list[int]:
     """Return the ids of the `count` largest logits, best first.
 
     The `count`-th largest of the groups' maxima is a bound that few logits reach, and only these logits are sorted.

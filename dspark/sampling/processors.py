@@ -33,7 +33,15 @@ from dspark.sampling.logit_edits import EditState, PolicyError
 from dspark.sampling.row import Float32s, Float64s, Int64s
 from dspark.sampling.tickets import one_hot_tickets, target_tickets, tickets_from_weights
 
-__all__ = ["LogitsError", "NothingLeftError", "PolicyError", "SamplingPolicy", "greedy_token", "target_row"]
+__all__ = [
+    "LogitsError",
+    "NothingLeftError",
+    "PolicyError",
+    "SamplingPolicy",
+    "greedy_token",
+    "process_logits",
+    "target_row",
+]
 
 Indices = NDArray[np.intp]
 Values = NDArray[np.floating]
@@ -103,6 +111,13 @@ class SamplingPolicy:
         """Whether min_p, top_k or top_p may remove tokens."""
         return self.top_k > 0 or self.top_p < 1 or self.min_p > 0
 
+    @property
+    def changes_logits(self) -> bool:
+        """Whether `process_logits` may change logits that have no edits."""
+        if self.temperature == 0:
+            return False
+        return self.temperature != 1 or self.truncates or self.top_n_sigma > 0 or self.uses_xtc
+
 
 def target_row(logits: Float32s, policy: SamplingPolicy, state: EditState | None = None) -> Int64s:
     """Return p at one position, as tickets int64[V]. Raises LogitsError for NaN, +inf, or no finite logit.
@@ -129,6 +144,27 @@ def target_row(logits: Float32s, policy: SamplingPolicy, state: EditState | None
     tickets = np.zeros(logits.size, np.int64)
     tickets[survivors] = target_tickets(scaled[survivors])
     return tickets
+
+
+def process_logits(logits: Float32s, policy: SamplingPolicy, state: EditState | None = None) -> Float32s | Float64s:
+    """Return the logits whose softmax is `target_row`, with -inf for each removed token. Raises LogitsError.
+
+    At temperature 0 they are only edited, as in vLLM, since a one-hot row would tell a client nothing.
+    """
+    logits = _edited(logits, state)
+    if policy.temperature == 0:
+        return logits
+    logits = _apply_top_n_sigma(logits, policy.top_n_sigma)
+    if policy.uses_xtc:
+        with np.errstate(divide="ignore"):
+            return np.log(_xtc_mixture(logits, policy))
+    scaled = scale_logits(logits, _checked_peak(logits), policy.temperature)
+    survivors = _survivors(logits, scaled, policy)
+    if survivors is None:
+        return scaled
+    truncated = np.full(logits.size, -np.inf)
+    truncated[survivors] = scaled[survivors]
+    return truncated
 
 
 def greedy_token(logits: Float32s, state: EditState | None = None) -> int:

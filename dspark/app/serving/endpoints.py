@@ -290,6 +290,7 @@ def endpoint_settings(
 
     if http.repeat_penalty is not None and http.repetition_penalty is None:
         defaults = replace(defaults, repetition_window=DEFAULT_REPEAT_LAST_N)
+    defaults = replace(defaults, logprobs_mode=http.logprobs_mode)
     changed_defaults: dict[str, object] = dict(defaults.changed())
     if http.reasoning_budget != HttpOptions().reasoning_budget:
         changed_defaults["reasoning_budget"] = http.reasoning_budget

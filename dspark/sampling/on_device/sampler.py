@@ -19,7 +19,7 @@ Each operation exists as Triton kernels (`kernels.launches`), and as a `referenc
 
 from collections.abc import Sequence
 from enum import Enum, auto
-from typing import Literal, Protocol
+from typing import TYPE_CHECKING, Literal, Protocol
 
 import numpy as np
 import torch
@@ -36,6 +36,9 @@ from dspark.sampling.on_device.reference import Reference, make_proposal_row
 from dspark.sampling.processors import LogitsError, NothingLeftError, SamplingPolicy
 from dspark.sampling.row import Int64s, ProposalRow, RowError, RowFault
 from dspark_proto import Lane
+
+if TYPE_CHECKING:
+    from dspark.sampling.on_device.kernels.launches import Kernels
 
 Integers = NDArray[np.integer]
 
@@ -102,12 +105,12 @@ class DeviceSampler:
         self._tables = Tables(**allocate(sizes.lay_out_tables(slots, vocab_size, max_rows, max_depth), self._device))
         self._one_count = torch.full((1,), 1 << edit_tables.COUNT_SHIFT, dtype=torch.int32, device=self._device)
         self._requests: dict[int, tuple[SamplingPolicy, EditState | None]] = {}
-        self._uses_kernels = uses_kernels
+        self._kernels: Kernels | None = None
         self.operations: Operations
         if uses_kernels:
-            from dspark.sampling.on_device.kernels.launches import Kernels
+            from dspark.sampling.on_device.kernels import launches
 
-            self.operations = Kernels(self._tables, self._device)
+            self.operations = self._kernels = launches.Kernels(self._tables, self._device)
         else:
             self.operations = Reference(self._tables, self._requests)
 
@@ -275,9 +278,24 @@ class DeviceSampler:
         results = self.operations.compute_logprobs(logits, self._upload(queries)).cpu().tolist()
         return list(map(_make_token_logprob, results, tokens, counts, strict=True))
 
+    def processes_logits(self, slot: int) -> bool:
+        """Return whether the kernels make this request's distributions. Otherwise the CPU's sampler does."""
+        return self._kernels is not None and self._slot_records[slot, Word.RULE] != Rule.NONE
+
+    def process_logits(self, logits: Tensor, rows: Sequence[int], slots: Sequence[int]) -> Tensor:
+        """Return a tensor whose `rows` have the logits that the last `verify` sampled from. Call this at most once.
+
+        `slots` has each row's slot, for which `processes_logits` must hold. The tokens that survive truncation are
+        the kernels' own, which may differ from the CPU's at the edge of top-p. The next `verify` overwrites the tensor.
+        """
+        assert self._kernels is not None
+        is_truncated = [self._requests[slot][0].truncates for slot in slots]
+        described_rows = np.column_stack([rows, is_truncated]).astype(np.int64)
+        return self._kernels.process_logits(logits, self._upload(described_rows))
+
     def warm_up(self) -> None:
         """Compile every kernel, so that no later call does, whatever its sizes are. No request's state changes."""
-        if not self._uses_kernels:
+        if self._kernels is None:
             return
         logits = torch.zeros((1, self._vocab_size), dtype=torch.float32, device=self._device)
         padding = torch.zeros((1, RECORD_WORDS), dtype=torch.int64, device=self._device)
@@ -285,6 +303,7 @@ class DeviceSampler:
         for dtype in torch.float32, torch.bfloat16:
             self.draw_drafts(logits.to(dtype), None, padding, 0)
         self.verify(logits, no_requests, no_requests, padding)
+        self._kernels.process_logits(logits, torch.zeros((1, 2), dtype=torch.int64, device=self._device))
         self.read_logprobs(logits, [0], [0], [0], [()])
 
     def _pin(self, array: NDArray[np.number]) -> Tensor:

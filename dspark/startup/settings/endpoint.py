@@ -11,6 +11,7 @@ from dspark.startup.settings import common
 
 SHUTDOWN_TIMEOUT_VARIABLE = "DSPARK_SHUTDOWN_TIMEOUT"
 """The environment variable in which `dspark launch` gives its cluster file's `stop_s` to each server."""
+LogprobsMode = Literal["raw_logprobs", "processed_logprobs"]
 
 
 def _sampling_option(text: str, minimum: float, maximum: float | None) -> Any:
@@ -96,6 +97,13 @@ class HttpOptions:
             "reasoning off for requests that do not turn it on.",
         ),
     ] = -1
+    logprobs_mode: Annotated[
+        LogprobsMode,
+        Option(
+            help="Whether the logprobs of generated tokens are of the model's raw logits, or of the distribution that "
+            "is sampled, after penalties, temperature and truncation. Those of a prompt are always raw."
+        ),
+    ] = "raw_logprobs"
     default_chat_template_kwargs: Annotated[
         str,
         Option(

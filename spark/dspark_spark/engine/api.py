@@ -98,6 +98,8 @@ class SamplingParams:
     """The number of likeliest tokens to report beside each prompt token's logprob, or None for no prompt logprobs."""
     logprob_token_ids: tuple[int, ...] = ()
     """The tokens that `logprobs` reports in place of the likeliest ones."""
+    processes_logprobs: bool = False
+    """Whether `logprobs` are of the distribution that is sampled, after edits, temperature and truncation."""
     include_stop_str_in_output: bool = False
     shown_tokens: Mapping[int, bytes] = field(default_factory=dict)
     """The text of the special tokens that appear in the answer, by token id. Other special tokens are skipped."""

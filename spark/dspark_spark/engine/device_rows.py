@@ -28,7 +28,7 @@ from dspark_spark.engine.sequence import Sequence
 from dspark_spark.engine.split_logits import RequestRows, SplitLogits
 
 TOP_K = 64
-"""The logits fetched per row. This is well above the 20 logprobs that clients ask for, since bf16 has many ties."""
+"""The fewest logits fetched per row. For logprobs, twice their number is fetched, since bf16 has many ties."""
 
 
 @dataclass(frozen=True)

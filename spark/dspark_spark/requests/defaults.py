@@ -10,6 +10,7 @@ from dataclasses import dataclass, field, fields
 from pydantic import ValidationError
 
 from dspark.errors import UserError
+from dspark.startup.settings.endpoint import LogprobsMode
 from dspark_spark.requests.generation_fields import GenerationFields
 
 _OPENAI_NAMES = {"max_new_tokens": "max_tokens"}
@@ -32,6 +33,8 @@ class SamplingDefaults:
     """How many last tokens the default `repetition_penalty` looks at, or None for all."""
     stop: tuple[str, ...] = ()
     """The stop strings of a request that has none of its own."""
+    logprobs_mode: LogprobsMode = "raw_logprobs"
+    """Which logprobs every request gets. No request can choose."""
     is_sampling_chosen: bool = field(default=False, compare=False)
     """Whether the operator or the model has set temperature, top_p, top_k or min_p, even to OpenAI's value."""
     operator_names: frozenset[str] = field(default=frozenset(), compare=False)
@@ -43,7 +46,7 @@ class SamplingDefaults:
     def is_sampling_chosen_by_operator(self) -> bool:
         return not self.operator_names.isdisjoint(_SAMPLER_NAMES)
 
-    def changed(self) -> dict[str, float | tuple[str, ...]]:
+    def changed(self) -> dict[str, float | str | tuple[str, ...]]:
         """Return the defaults that differ from OpenAI's, by name."""
         return {
             parameter.name: getattr(self, parameter.name)

@@ -20,8 +20,8 @@ MAX_MESSAGES = 4096
 MAX_TOOLS = 2**15  # more than a grammar can compile
 MAX_MESSAGE_PARTS = 2**14  # the blocks or the calls of one message
 MAX_FIELDS = 1024  # the keys of one object, including unknown ones
-MAX_CHOICES = 128  # `n` and `best_of`
-MAX_TOP = 20  # top logprobs at one position
+MAX_CHOICES = 2048  # `n` and `best_of`, over all prompts of a request
+MAX_TOP = 128  # top logprobs at one position
 MAX_IDS = 2**18  # the items of a list of token ids: as many as the largest vocabularies have
 
 INT32_MAX = 2**31 - 1

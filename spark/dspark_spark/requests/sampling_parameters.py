@@ -21,7 +21,10 @@ from dspark_spark.requests.prompts import TokenizedPrompt, check_ids, require_to
 from dspark_spark.requests.tokenizer import ServingTokenizer
 
 CAPPED_HEADER = "x-dspark-max-tokens"
-MAX_LOGPROBS = 2**20
+MAX_LOGPROBS = 2**21
+"""The most logprobs of one request. All are kept until its answer is sent, in about 300 bytes each."""
+OPENAI_MAX_TOP = 20
+"""The top logprobs that OpenAI allows. Its clients expect these for a single choice as long as the context."""
 
 
 def sampling_params(
@@ -57,6 +60,7 @@ def sampling_params(
         logprobs=(fields.top_count() or 0) if best_of > n else fields.top_count(),  # `best_of` ranks by logprobs
         prompt_logprobs=fields.prompt_top_count(),
         logprob_token_ids=check_ids(tokenizer, fields.extra_logprob_ids(), "logprob_token_ids"),
+        processes_logprobs=defaults.logprobs_mode == "processed_logprobs",
         include_stop_str_in_output=bool(fields.include_stop_str_in_output),
         shown_tokens={token: text.encode() for token, text in special_texts.items()},
     )
@@ -131,17 +135,25 @@ def engine_requests(
         for index, prompt in enumerate(truncated_prompts)
         for choice in range(best_of)
     ]
-    # All logprobs are kept until the answer is sent. For a single choice, the context already bounds their number.
-    if len(requests) > 1 and (count := sum(map(_logprob_count, requests))) > MAX_LOGPROBS:
+    _check_logprob_count(requests)
+    return requests
+
+
+def _check_logprob_count(requests: Sequence[GenerateRequest]) -> None:
+    """Raise ApiError 400 if the choices may have more than `MAX_LOGPROBS` together."""
+    params = requests[0].params
+    if len(requests) == 1 and max(params.logprobs or 0, params.prompt_logprobs or 0) <= OPENAI_MAX_TOP:
+        return
+    if (count := sum(map(_logprob_count, requests))) > MAX_LOGPROBS:
         param = "prompt_logprobs" if params.logprobs is None else "logprobs"
         message = f"{param}: up to {count} values, at most {MAX_LOGPROBS}; ask for fewer, or lower n or max_tokens"
         raise bad_request(message, param)
-    return requests
 
 
 def _logprob_count(request: GenerateRequest) -> int:
     params = request.params
-    scored = ((params.max_tokens, params.logprobs), (len(request.prompt_ids), params.prompt_logprobs))
+    top_count = len(params.logprob_token_ids) or params.logprobs
+    scored = ((params.max_tokens, top_count), (len(request.prompt_ids), params.prompt_logprobs))
     return sum(tokens * (top + 1) for tokens, top in scored if top is not None)
 
 

@@ -15,7 +15,7 @@ from torch.overrides import wrap_torch_function
 
 from dspark.sampling.on_device import sizes
 from dspark.sampling.on_device.buffers import Scratch, Tables, allocate
-from dspark.sampling.on_device.kernels import drafts, logprobs, scanning, truncation, verdicts
+from dspark.sampling.on_device.kernels import drafts, logprobs, processed_logits, scanning, truncation, verdicts
 
 OPTIONS = {"enable_fp_fusion": False, "num_warps": 4, "num_stages": 1}
 """The launch options. Without fused multiply-adds, the penalties have the CPU's bits."""
@@ -98,6 +98,19 @@ class Kernels:
             logprobs.summarise_blocks[len(queries), block_count](*arguments, **OPTIONS)
             logprobs.answer_queries[(len(queries),)](*arguments, results, **OPTIONS)
         return results
+
+    @wrap_torch_function(lambda self, logits, rows: (logits,))
+    def process_logits(self, logits: Tensor, rows: Tensor) -> Tensor:
+        """Return a tensor in which some rows of the last `verify` are as `processors.process_logits` makes them.
+
+        `rows` is int64 [count, 2]: a row that appears once, and whether it is truncated. A greedy row must have edits.
+        """
+        scratch = self.scratch
+        with torch.cuda.device(self._device):
+            processed_logits.process_blocks[sizes.count_blocks(logits.shape[1]), len(rows)](
+                *_describe_rows(logits), scratch.edited_logits, scratch.row_states, rows, **OPTIONS
+            )
+        return scratch.edited_logits
 
 
 def _describe_rows(logits: Tensor) -> tuple[Tensor, int, int]:

@@ -5,10 +5,12 @@ from functools import partial
 from dspark_spark.engine.api import SamplingParams
 from dspark_spark.http.infill.fim_tokens import FimTokens, fim_prompt_budget
 from dspark_spark.requests.errors import ContextOverflowError, bad_request
-from dspark_spark.requests.field_types import MAX_CHOICES
 from dspark_spark.requests.prompts import Ids, check_size
 from dspark_spark.requests.schema import CompletionRequest
 from dspark_spark.requests.text_limit import TextLimit
+
+MAX_PROMPTS_WITH_SUFFIX = 128
+"""Every prompt copies the suffix, so the limit on a body does not bound their size."""
 
 
 def fim_prompts(
@@ -18,7 +20,7 @@ def fim_prompts(
     if fields.echo:
         raise bad_request("echo: the answer does not continue a prompt that has a suffix; keep one of them", "echo")
     prefixes: object = [fields.prompt] if isinstance(fields.prompt, str) else fields.prompt
-    max_prompts = min(max_prompts, MAX_CHOICES)  # every prompt copies the suffix, so the body's limit is no bound
+    max_prompts = min(max_prompts, MAX_PROMPTS_WITH_SUFFIX)
     if (
         not isinstance(prefixes, list)
         or not 0 < len(prefixes) <= max_prompts
