@@ -1,5 +1,7 @@
 """Errors that a user can fix: the command line prints them as one line and ends with status 2."""
 
+import errno
+
 
 class UserError(ValueError):
     """Configuration or files are not what they must be; the text names the field and the remedy.
@@ -44,6 +46,20 @@ class HungError(RuntimeError):
     """A thread has made no progress in time. It cannot be ended, so only a new process can help."""
 
     EXIT_STATUS = 70  # EX_SOFTWARE
+
+
+def is_out_of_memory(error: BaseException) -> bool:
+    """Return whether the system has refused host memory: for an object, a mapping or a new thread's stack."""
+    if isinstance(error, OSError):
+        return error.errno == errno.ENOMEM
+    return isinstance(error, MemoryError) or (isinstance(error, RuntimeError) and "start new thread" in str(error))
+
+
+def describe_unreadable(file: object, error: OSError) -> str:
+    """Return the message for a file that cannot be opened or mapped, with the remedy for its cause."""
+    is_memory = is_out_of_memory(error)
+    remedy = "free some memory, or raise its limit (`ulimit -v`)" if is_memory else "check its path and permissions"
+    return f"{file} cannot be read ({error.strerror}): {remedy}"
 
 
 def describe_error(error: Exception) -> str:

@@ -16,7 +16,7 @@ from typing import Any, Literal
 
 from msgspec import Struct
 
-from dspark.errors import UserError
+from dspark.errors import UserError, describe_unreadable
 from dspark_proto.transports.text_file import TextFileError, decode
 
 _MAX_SIZE = 1 << 24
@@ -550,7 +550,7 @@ def read_text(file: Path, *, verbatim: bool = True) -> str:
     except FileNotFoundError:
         raise ModelConfigError(f"{file} is missing: copy the whole model, or complete it with `dspark pull`") from None
     except OSError as error:
-        raise ModelConfigError(f"{file} cannot be read ({error.strerror}): check its path and permissions") from None
+        raise ModelConfigError(describe_unreadable(file, error)) from None
     except TextFileError as error:
         raise ModelConfigError(f"{error}, or fetch it again") from None
 

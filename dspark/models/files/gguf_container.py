@@ -19,6 +19,7 @@ import numpy.typing as npt
 import xxhash
 from gguf import GGUFValueType as _Type
 
+from dspark.errors import describe_unreadable
 from dspark.models.config import ModelConfigError
 from dspark.models.files.stored_tensor import NewerFormat, StoredTensor, check_format, stored_bytes
 from dspark.models.files.weight_files import gguf_files
@@ -219,7 +220,7 @@ def _explaining_failure(path: Path) -> Iterator[None]:
     try:
         yield
     except OSError as error:
-        raise ModelConfigError(f"{path} cannot be read ({error.strerror}): check its path and permissions") from None
+        raise ModelConfigError(describe_unreadable(path, error)) from None
     except ValueError as error:
         raise ModelConfigError(f"{path} is no GGUF file that can be read ({error}): fetch it again") from None
 

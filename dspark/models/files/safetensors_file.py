@@ -17,6 +17,7 @@ import gguf
 import numpy as np
 from gguf import GGMLQuantizationType as Kind
 
+from dspark.errors import describe_unreadable
 from dspark.models.config import ModelConfigError
 from dspark.models.files.stored_tensor import StoredTensor
 
@@ -76,7 +77,7 @@ def map_raw_tensors(file: Path) -> dict[str, RawTensor]:
     try:
         content = np.memmap(str(file), np.uint8, "r") if file.stat().st_size else np.empty(0, np.uint8)
     except OSError as error:
-        raise ModelConfigError(f"{file} cannot be read ({error.strerror}): check its path and permissions") from None
+        raise ModelConfigError(describe_unreadable(file, error)) from None
     try:
         return parsed(np.asarray(content))
     except ValueError as error:
