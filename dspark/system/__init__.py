@@ -27,6 +27,7 @@ from dspark.system.memory import (
     decommit,
     read_ahead,
     release_pages,
+    shrink_threads,
     sparse_memory,
     trim_heap,
 )
@@ -57,7 +58,7 @@ from dspark.system.processes import (
 )
 from dspark.system.processors import allowed_cpus, core_records, processor_name, sysctl, sysctl_text
 from dspark.system.sleep import prevent_idle_sleep
-from dspark.system.sockets import EVENT_LOOP, make_interruptible, watch_readable
+from dspark.system.sockets import EVENT_LOOP, count_unsent_bytes, make_interruptible, watch_readable
 from dspark.system.terminal import is_in_foreground, without_echo
 from dspark_proto.system import (
     IS_LINUX,

@@ -3,7 +3,9 @@
 import ctypes
 import mmap
 import sys
-from contextlib import suppress
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from ctypes import c_size_t, c_void_p
 from typing import Final
 
@@ -19,6 +21,7 @@ MUST_COMMIT: Final = sys.platform == "win32"
 """Whether `sparse_memory` needs a `commit` before it is read or written. Windows does not overcommit memory."""
 _READ_AHEAD_BYTES = 1 << 17
 """The usual read-ahead size of a disk. Linux reads no more than that size for one hint."""
+_M_ARENA_MAX = -8
 
 
 def sparse_memory(size: int) -> Memory:
@@ -73,6 +76,22 @@ def trim_heap() -> None:
     malloc_trim = getattr(c_library(), "malloc_trim", None)
     if malloc_trim is not None:
         malloc_trim(0)
+
+
+@contextmanager
+def shrink_threads(stack_bytes: int) -> Iterator[None]:
+    """Let the threads that start in the block reserve little address space, which `ulimit -v` counts even if unused.
+
+    By default each has a stack of 8 MiB, and glibc reserves a heap of 64 MiB for each of the first threads.
+    """
+    mallopt = getattr(c_library(), "mallopt", None)
+    if mallopt is not None:
+        mallopt(_M_ARENA_MAX, 1)
+    earlier_stack_bytes = threading.stack_size(stack_bytes)
+    try:
+        yield
+    finally:
+        threading.stack_size(earlier_stack_bytes)
 
 
 def read_ahead(mapped: mmap.mmap, base: int, start: int, end: int) -> None:

@@ -4,6 +4,7 @@ import select
 import socket
 import sys
 from collections.abc import Callable
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
 from dspark.system.processes import SIGNAL_POLL_INTERVAL_S
@@ -57,6 +58,17 @@ def watch_readable(
     """
     loop.add_reader(descriptor, callback)
     return lambda: loop.remove_reader(descriptor)
+
+
+def count_unsent_bytes(descriptor: int) -> int:
+    """Return the bytes that the kernel holds for a TCP socket until its peer takes them, or 0 if it does not tell."""
+    if sys.platform == "linux":
+        import fcntl
+        import termios
+
+        with suppress(OSError, ValueError):  # the socket has just been closed
+            return int.from_bytes(fcntl.ioctl(descriptor, termios.TIOCOUTQ, bytes(4)), sys.byteorder)
+    return 0
 
 
 def make_interruptible(reader: Any, connection: socket.socket) -> None:

@@ -9,15 +9,17 @@ import logging
 import math
 import ssl
 from contextlib import suppress
+from functools import partial
 from http import HTTPStatus
 from typing import Any
 
 import httptools
 import msgspec
 from uvicorn.protocols.http.flow_control import FlowControl
-from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol
+from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol, RequestResponseCycle
 
 from dspark import system
+from dspark_spark.http.send_buffer import SendBuffer
 from dspark_spark.requests import router_protocol
 from dspark_spark.requests.errors import JSON_TYPE, ApiError, bad_request, unavailable
 
@@ -46,8 +48,9 @@ def choose_max_connections(max_requests: int = 0, files_per_connection: int = 1)
 class ConnectionLimits(msgspec.Struct, frozen=True):
     """The limits on HTTP connections.
 
-    `client_timeout_s` is the time that a client has to send a whole request, and to resume reading once the socket's
-    buffers are full. During shutdown, an idle connection stays open for `linger_s`, since a request may be in transit.
+    `client_timeout_s` is the time that a client has to send a whole request, and the longest pause in its reading once
+    the socket's buffers are full. During shutdown, an idle connection stays open for `linger_s`, since a request may be
+    in transit.
     """
 
     client_timeout_s: float = 60.0
@@ -83,7 +86,8 @@ class LimitedConnection(HttpToolsProtocol):
         self._head_without_upgrade = b""
         """The head of a request without its `Upgrade` header, which waits to be parsed again (see `_parse`)."""
         self._read_timer: asyncio.TimerHandle | None = None
-        self._write_timer: asyncio.TimerHandle | None = None
+        self._send_buffer = SendBuffer(limits.client_timeout_s)
+        self.app = partial(self._send_buffer.call_and_flush, self.app)
 
     @property
     def answering(self) -> bool:
@@ -95,6 +99,7 @@ class LimitedConnection(HttpToolsProtocol):
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
         super().connection_made(transport)
+        self._send_buffer.transports.append(transport)
         self._restart_read_timer()
         if len(self.connections) > self._limits.max_connections and not self._evict_another():
             message = "the server has too many connections; try again later"
@@ -132,6 +137,7 @@ class LimitedConnection(HttpToolsProtocol):
             self.connection_lost(None)  # the event loop does not report a failed handshake
             return
         self.transport = transport
+        self._send_buffer.transports.append(transport)
         self.flow = FlowControl(self.transport)
         self.scheme = "https"
         self.data_received(self._early_data)
@@ -152,7 +158,7 @@ class LimitedConnection(HttpToolsProtocol):
 
     def connection_lost(self, exc: Exception | None) -> None:
         _cancel(self._read_timer)
-        _cancel(self._write_timer)
+        self._send_buffer.close()
         super().connection_lost(exc)
 
     def data_received(self, data: bytes | memoryview) -> None:
@@ -213,6 +219,11 @@ class LimitedConnection(HttpToolsProtocol):
         self._is_receiving = True
         self._restart_read_timer()
 
+    def on_header(self, name: bytes, value: bytes) -> None:
+        """Drop trailers, which uvicorn would add to the headers after those have been checked (RFC 9110, 6.5.1)."""
+        if self._head_bytes_left is not None:
+            super().on_header(name, value)
+
     def on_headers_complete(self) -> None:
         if self.parser.should_upgrade() and any(name == b"upgrade" for name, _ in self.headers):
             version = self.parser.get_http_version().encode()
@@ -221,6 +232,8 @@ class LimitedConnection(HttpToolsProtocol):
             self._head_without_upgrade = b"\r\n".join([request_line, *headers, b"", b""])
             return
         super().on_headers_complete()
+        if self.scope["http_version"] == "1.0":
+            _send_without_chunks(self.cycle)
         if self._is_shutting_down:
             self.cycle.keep_alive = False
         self._head_bytes_left = None
@@ -240,11 +253,7 @@ class LimitedConnection(HttpToolsProtocol):
 
     def pause_writing(self) -> None:
         super().pause_writing()
-        self._write_timer = self.loop.call_later(self._limits.client_timeout_s, self.transport.abort)
-
-    def resume_writing(self) -> None:
-        super().resume_writing()
-        _cancel(self._write_timer)
+        self._send_buffer.watch()
 
     def send_400_response(self, msg: str) -> None:
         message = "the request is not valid HTTP/1.1: check its syntax, and that it has exactly one Host header"
@@ -280,6 +289,18 @@ class LimitedConnection(HttpToolsProtocol):
             head = f"HTTP/1.1 {error.status} {HTTPStatus(error.status).phrase}\r\n{lines}\r\n"
             self.transport.write(head.encode() + body)
         self.transport.close()
+
+
+def _send_without_chunks(cycle: RequestResponseCycle) -> None:
+    """Let an answer end with its connection, since a client of HTTP/1.0 cannot read chunks (RFC 9112, 6.1)."""
+    send = cycle.send
+
+    async def send_unframed(message: Any) -> None:
+        cycle.expected_content_length = len(message.get("body", b""))  # uvicorn knows only chunks or a length
+        await send(message)
+
+    cycle.chunked_encoding = False
+    cycle.send = send_unframed  # type: ignore[method-assign]
 
 
 def _cancel(timer: asyncio.TimerHandle | None) -> None:

@@ -6,6 +6,7 @@ import json
 import logging
 import socket
 import threading
+import time
 from contextlib import ExitStack
 
 import pytest
@@ -149,6 +150,27 @@ def test_slow_clients_are_cut_off_and_slow_answers_are_not(serve_with, caplog):
         go_on.set()
         assert patient.read().endswith(b"[DONE]\n\n")
     assert not [record for record in caplog.records if record.levelno >= logging.ERROR]
+
+
+@pytest.mark.system
+@pytest.mark.parametrize("closing_header", [b"", b"Connection: close\r\n"], ids=["keep-alive", "close"])
+def test_a_client_that_keeps_reading_gets_all_and_counts_until_then(serve_with, closing_header):
+    """For three time-outs it reads so little that the kernel takes nothing more from the server."""
+    body = b'{"prompt": "x"}'
+    head = POST.partition(b"Content-Length")[0] + closing_header + b"Content-Length: %d\r\n\r\n" % len(body)
+    with serve_with(EndpointSettings(HttpOptions(max_requests=1)), ConnectionLimits(1.0)) as endpoint:
+        endpoint.engine.scripts = {"x": [Delta("a" * 2**24), (257,)]}
+        with connect(endpoint) as connection:
+            connection.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 2**16)
+            connection.sendall(head + body)
+            answer = http.client.HTTPResponse(connection)
+            answer.begin()
+            received = b""
+            for _ in range(30):
+                received += answer.read(2**15)
+                time.sleep(0.1)
+            assert endpoint.complete().status_code == 503
+            assert len(json.loads(received + answer.read())["choices"][0]["text"]) == 2**24
 
 
 def test_an_idle_connection_makes_room_and_a_busy_one_does_not(serve_with):
