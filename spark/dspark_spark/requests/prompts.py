@@ -12,6 +12,7 @@ from msgspec import Struct
 
 from dspark.images.interface import ImageTile, PreparedImage, PromptImage
 from dspark_spark.requests.errors import ContextOverflowError, bad_request
+from dspark_spark.requests.long_runs import shorten_long_runs
 from dspark_spark.requests.schema import CompletionRequest
 from dspark_spark.requests.text_limit import TextLimit
 from dspark_spark.requests.tokenizer import ServingTokenizer, TextTokenizer
@@ -23,6 +24,8 @@ IMAGE_TOKEN_ID = 0
 _CUT_MARGIN_TOKENS = 256
 """The tokens that are read beyond a cut, so that the kept tokens are the same as for the whole text."""
 _TYPICAL_TOKEN_CHARS = 6
+_SPARSE_TOKEN_CHARS = 24
+"""The characters for each token from which a text is suspected of having huge words or gaps."""
 
 
 class TokenizedPrompt(Struct, frozen=True):
@@ -102,6 +105,8 @@ def tokenize_kept_part(
         ids = tokenizer.encode(limit_text(tokenizer, part, limit), add_special)
         if len(ids) >= wanted_tokens or part_chars >= len(text):
             return ids
+        if part_chars >= wanted_tokens * _SPARSE_TOKEN_CHARS:
+            text = shorten_long_runs(tokenizer, text, sample=part)
         part_chars *= 2  # the estimate was too low, as for a text with many spaces that give no tokens
 
 
