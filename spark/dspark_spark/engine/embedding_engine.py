@@ -13,9 +13,10 @@ import math
 import queue
 import threading
 import time
-from collections import deque
+from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future
+from typing import Protocol
 
 import numpy as np
 from msgspec import Struct
@@ -27,14 +28,15 @@ from dspark.models.text.readout import SIGMOID
 from dspark.process.health import progress
 from dspark.process.health.watchdog import Watchdog
 from dspark_spark.engine.expected_times import ExpectedTimes, estimate_chunk_work
+from dspark_spark.engine.turns import find_size_class
 from dspark_spark.monitoring.metrics import ServerMetrics
 
 logger = logging.getLogger(__name__)
 
-MAX_ACTIVE_INPUTS = 16_384
-"""The most inputs of all active requests together. It bounds the memory of their vectors, and further requests wait."""
-SMALL_REQUEST_INPUTS = 16
-"""A request of up to this many inputs never waits for that limit, so that bulk indexing cannot block a search query."""
+MAX_ACTIVE_INPUTS = 4096
+"""The most inputs of the active requests of one size class (see `turns`). It bounds the memory of their vectors.
+
+Further requests of that class wait."""
 
 type TokenIds = NDArray[np.int32]
 type Vectors = NDArray[np.float32]
@@ -63,10 +65,19 @@ class Embedder(Struct, frozen=True, kw_only=True):
     """The activation that a cross-encoder's files name for its logit."""
 
 
+class Inputs(Protocol):
+    """The inputs of one request. Each is asked for only when its pass is built."""
+
+    def __len__(self) -> int: ...
+
+    def __getitem__(self, index: int, /) -> TokenSequence: ...
+
+
 class _Job(Struct, eq=False):
     """The inputs of one request, and their vectors so far."""
 
-    inputs: Sequence[TokenSequence]
+    inputs: Inputs
+    size_class: int
     result: asyncio.Future[Vectors]
     vectors: list[Vectors] = []
     scheduled_count: int = 0
@@ -93,8 +104,10 @@ class EmbeddingEngine:
         self._jobs: set[_Job] = set()
         self._job_rotation: deque[_Job] = deque()
         """The active jobs that have unscheduled inputs, in round-robin order."""
-        self._held_jobs: deque[_Job] = deque()
-        """The jobs that wait for room below `MAX_ACTIVE_INPUTS`."""
+        self._held_jobs: defaultdict[int, deque[_Job]] = defaultdict(deque)
+        """The jobs that wait for room below `MAX_ACTIVE_INPUTS`, by size class."""
+        self._active_inputs: Counter[int] = Counter()
+        """The inputs of all other jobs, by size class."""
         self._scheduler: asyncio.Task[None] | None = None
         self._passes: queue.SimpleQueue[tuple[list[TokenSequence], Future[Vectors]] | None] = queue.SimpleQueue()
         """The inputs and the future of each pass, for the thread. None ends the thread."""
@@ -124,35 +137,36 @@ class EmbeddingEngine:
         """
         return await self._run_job([TokenSequence(ids) for ids in inputs])
 
-    async def score(self, pairs: Sequence[TokenSequence]) -> NDArray[np.float32]:
+    async def score(self, pairs: Inputs) -> NDArray[np.float32]:
         """Return a cross-encoder's logit for each pair that `pair_format` has joined. It fails as `embed` does."""
         return (await self._run_job(pairs))[:, 0]
 
-    async def _run_job(self, inputs: Sequence[TokenSequence]) -> Vectors:
-        job = _Job(inputs, asyncio.get_running_loop().create_future())
+    async def _run_job(self, inputs: Inputs) -> Vectors:
+        job = _Job(inputs, find_size_class(len(inputs)), asyncio.get_running_loop().create_future())
+        held_jobs = self._held_jobs[job.size_class]
         self._jobs.add(job)
-        if len(inputs) <= SMALL_REQUEST_INPUTS:
-            self._job_rotation.append(job)
-        else:
-            self._held_jobs.append(job)
-        self._activate_held_jobs()
+        held_jobs.append(job)
+        self._activate_held_jobs(job.size_class)
         try:
             return await job.result
         finally:
             self._jobs.remove(job)
-            if job in self._held_jobs:
-                self._held_jobs.remove(job)
-            self._activate_held_jobs()
+            if job in held_jobs:
+                held_jobs.remove(job)
+            else:
+                self._active_inputs[job.size_class] -= len(inputs)
+            self._activate_held_jobs(job.size_class)
 
-    def _activate_held_jobs(self) -> None:
-        """Activate held jobs in their order of arrival, within `MAX_ACTIVE_INPUTS`, and start the scheduler task."""
-        active_inputs = sum(len(job.inputs) for job in self._jobs.difference(self._held_jobs))
-        while self._held_jobs:
-            job_inputs = len(self._held_jobs[0].inputs)
+    def _activate_held_jobs(self, size_class: int) -> None:
+        """Activate a class's held jobs in their order of arrival, as far as there is room, and start the scheduler."""
+        held_jobs = self._held_jobs[size_class]
+        while held_jobs:
+            active_inputs = self._active_inputs[size_class]
+            job_inputs = len(held_jobs[0].inputs)
             if active_inputs and active_inputs + job_inputs > MAX_ACTIVE_INPUTS:
                 break
-            active_inputs += job_inputs
-            self._job_rotation.append(self._held_jobs.popleft())
+            self._active_inputs[size_class] += job_inputs
+            self._job_rotation.append(held_jobs.popleft())
         self._report_load()
         if self._job_rotation and (self._scheduler is None or self._scheduler.done()):
             self._scheduler = asyncio.create_task(self._schedule_passes())

@@ -10,9 +10,17 @@ A request's *size* is its number of sequences: its choices of all prompts, its d
 from bisect import bisect_left
 
 CHOICES_AT_ONCE = 16
-"""The most sequences of one request that are in a language model's engine at a time."""
+"""The sequences of one request that a language model's engine takes at a time, however few slots it has."""
 _SIZE_CLASS_LIMITS = (CHOICES_AT_ONCE, 64, 256, 1024)
 """The largest size in each class but the last."""
+
+
+def count_at_once(sequence_count: int, slots: int) -> int:
+    """Return how many of a request's sequences are in an engine with this many slots at a time.
+
+    A bulk request may fill most of a large engine. A quarter stays free, so that other requests start at once.
+    """
+    return min(sequence_count, max(CHOICES_AT_ONCE, slots * 3 // 4))
 
 
 def find_size_class(sequence_count: int) -> int:

@@ -4,7 +4,7 @@ The checks run in this order: content type, size, content encoding, JSON, unsupp
 types and ranges. The first failure is returned, and nothing is tokenised or generated before all have passed.
 
 At most `max_body_bytes` are parsed. Base64 files such as images may exceed that, as far as `MediaHandling` allows.
-Every byte counts against the memory limit for all bodies, of which `body_budget_share` is this request's part.
+The body and its parsed form count against the memory budget, of which `body_budget_share` is this request's part.
 `preparation` runs CPU work on a thread, so that a large body does not block the event loop.
 """
 
@@ -24,6 +24,7 @@ from dspark_spark.http.unpacking import decompress, json_object, path_of, too_la
 from dspark_spark.requests import preparation
 from dspark_spark.requests.errors import ApiError, bad_request, clip
 from dspark_spark.requests.field_types import StrictModel
+from dspark_spark.requests.json_size import estimate_parsed_bytes
 
 IGNORED_HEADER = "x-dspark-ignored-params"
 
@@ -81,31 +82,47 @@ async def read_model[Model: StrictModel](
 
     `refusals` has the route's unsupported fields, which are accepted only with a value that has no effect.
     """
-    _, fields = await read_json(request, max_bytes, media)
-    return await preparation.run_if_large(
+    budget_share = body_budget_share(request.scope)
+    body = await _read_decompressed(request, max_bytes * media.value)
+    if len(body) <= max_bytes:  # a refusal must come before the parsing has taken the memory
+        budget_share.add(await preparation.run_if_large(lambda: estimate_parsed_bytes(bytes(body))))
+    fields = await _parse(request, body, max_bytes, media)
+    validated = await preparation.run_if_large(
         lambda: validate_fields(model, check_unsupported_fields(fields, refusals or {}))
     )
+    budget_share.add(budget_share.files.parsed_bytes + preparation.estimate_part_bytes())
+    return validated
 
 
 async def read_json(request: Request, max_bytes: int, media: MediaHandling) -> tuple[memoryview, dict[str, object]]:
-    """Return the decompressed body, and its JSON object. Raises ApiError 400, 413, 415 or 503."""
+    """Return the decompressed body, and its JSON object. Raises ApiError 400, 413, 415 or 503.
+
+    Only the body is charged to the budget, so the caller must not keep the object while the request waits.
+    """
+    body = await _read_decompressed(request, max_bytes * media.value)
+    return body, await _parse(request, body, max_bytes, media)
+
+
+async def _read_decompressed(request: Request, max_bytes: int) -> memoryview:
     _require_json(request)
-    read_limit_bytes = max_bytes * media.value
-    body = await read_body(request, read_limit_bytes)
+    body = await read_body(request, max_bytes)
     content_encoding = request.headers.get("content-encoding", "").strip().lower()
     if content_encoding not in ("", "identity"):
-        body = await _decompress(request, body, content_encoding, read_limit_bytes)
+        body = await _decompress(request, body, content_encoding, max_bytes)
     if len(body) > preparation.MAX_SMALL_BODY_BYTES:
         preparation.mark_large()
+    return body
+
+
+async def _parse(request: Request, body: memoryview, max_bytes: int, media: MediaHandling) -> dict[str, object]:
     if len(body) <= max_bytes:
-        fields = await preparation.run_if_large(lambda: json_object(bytes(body)))
-    else:
-        fields, files = await preparation.run(parse_with_files, body, max_bytes)
-        if media is MediaHandling.DROPPED:
-            files.release()
-            body_budget_share(request.scope).resize(max_bytes)
-        body_budget_share(request.scope).files = files
-    return body, fields
+        return await preparation.run_if_large(lambda: json_object(bytes(body)))
+    fields, files = await preparation.run(parse_with_files, body, max_bytes)
+    if media is MediaHandling.DROPPED:
+        files.release()
+        body_budget_share(request.scope).resize(max_bytes)
+    body_budget_share(request.scope).files = files
+    return fields
 
 
 def validate_fields[Model: StrictModel](model: type[Model], fields: Mapping[str, object]) -> Model:

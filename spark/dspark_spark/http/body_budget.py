@@ -1,23 +1,30 @@
-"""Limits the memory that the bodies of all requests in progress take together.
+"""Limits the memory that all requests in progress take together.
+
+A request is charged for its body, for what the server makes of it (see `request_memory`), and for its answer.
 
 Invariants:
 
 - A request is charged for the bytes that have arrived, and not for those that it announces. A stalled upload therefore
   holds no more of the budget than it has sent.
 - Nothing waits for the budget. A request that does not fit gets 503 at once, and frees its share for the others.
-- Bodies with large files cannot use the whole budget, so text still fits beside them. A small body is never refused.
+- A request that has reached the engine is never refused. If its answer outgrows the budget, later requests are.
+- Bulk requests and large files cannot use the whole budget, so ordinary requests still fit beside them.
+- A small request is never refused, and every request fits into an empty budget.
 """
 
 from msgspec import Struct
 from starlette.datastructures import Headers
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
+from dspark_spark.engine.turns import find_size_class
 from dspark_spark.http.inline_files import InlineFiles
 from dspark_spark.http.settings import EndpointSettings
 from dspark_spark.requests.errors import unavailable
 
-SMALL_BODY_BYTES = 256 * 1024
-"""The size up to which a body is always admitted. `max_requests` bounds the total size of such bodies."""
+SMALL_SHARE_BYTES = 256 * 1024
+"""The memory up to which a request is always admitted. `max_requests` bounds the total of such requests."""
+_ORDINARY_REQUESTS_IN_RESERVE = 16
+"""A request may use the reserve if this many of its size would fit there."""
 
 _SHARE_KEY = "dspark.body_share"
 
@@ -32,31 +39,70 @@ class BodyShare:
 
     def __init__(self, budget: _Budget) -> None:
         self._budget = budget
-        self._held_bytes = 0
+        self._body_bytes = 0
+        self._derived_bytes = 0
+        """All that it holds beside its body."""
+        self._prepaid_answer_bytes = 0
+        """The part of `_derived_bytes` that its answer has yet to fill."""
+        self._is_bulk = False
         self.files = InlineFiles()
         """The files of a large body, which keep all of that body in memory."""
 
-    def check(self, size_bytes: int) -> None:
-        """Raise ApiError 503 if this request could not hold `size_bytes` now."""
-        if size_bytes <= max(SMALL_BODY_BYTES, self._held_bytes):
-            return
-        settings = self._budget.settings
-        limit_bytes = settings.body_budget_bytes
-        if size_bytes <= settings.max_body_bytes:
-            limit_bytes += settings.text_reserve_bytes
-        if self._budget.used_bytes - self._held_bytes + size_bytes > limit_bytes:
-            message = "the server has too many large requests in progress; try again later, or send less"
-            raise unavailable(message, "server_busy", settings.retry_after_s)
+    def check(self, body_bytes: int) -> None:
+        """Raise ApiError 503 if this request could not hold a body of `body_bytes` now."""
+        if body_bytes > self._body_bytes:
+            self._require_room(body_bytes, self._derived_bytes)
 
-    def resize(self, size_bytes: int) -> None:
-        """Hold `size_bytes` from now on. Raises ApiError 503 if they do not fit."""
-        self.check(size_bytes)
-        self._budget.used_bytes += size_bytes - self._held_bytes
-        self._held_bytes = size_bytes
+    def resize(self, body_bytes: int) -> None:
+        """Hold a body of `body_bytes` from now on. Raises ApiError 503 if it does not fit."""
+        self.check(body_bytes)
+        self._budget.used_bytes += body_bytes - self._body_bytes
+        self._body_bytes = body_bytes
+
+    def set_sequence_count(self, sequence_count: int) -> None:
+        """Take note of the request's choices, documents or inputs, which tell whether it is a bulk request."""
+        self._is_bulk = find_size_class(sequence_count) > 0
+
+    def add(self, size_bytes: int) -> None:
+        """Hold `size_bytes` more. Raises ApiError 503 if they do not fit."""
+        if size_bytes:
+            self._require_room(self._body_bytes, self._derived_bytes + size_bytes)
+            self._charge(size_bytes)
+
+    def prepay_answer(self, size_bytes: int) -> None:
+        """Hold `size_bytes` for an answer that does not exist yet. Raises ApiError 503 if they do not fit."""
+        self.add(size_bytes)
+        self._prepaid_answer_bytes += size_bytes
+
+    def add_answer(self, size_bytes: int) -> None:
+        """Hold `size_bytes` more of the answer, whether or not they fit."""
+        prepaid_bytes = min(size_bytes, self._prepaid_answer_bytes)
+        self._prepaid_answer_bytes -= prepaid_bytes
+        self._charge(size_bytes - prepaid_bytes)
 
     def release(self) -> None:
         self.files.release()
         self.resize(0)
+        self._charge(-self._derived_bytes)
+
+    def _charge(self, size_bytes: int) -> None:
+        self._derived_bytes += size_bytes
+        self._budget.used_bytes += size_bytes
+
+    def _require_room(self, body_bytes: int, derived_bytes: int) -> None:
+        settings = self._budget.settings
+        # The cap lets the largest request in, which would otherwise be told to try again for ever.
+        size_bytes = body_bytes + min(derived_bytes, settings.body_budget_bytes // 2)
+        if size_bytes <= SMALL_SHARE_BYTES:
+            return
+        limit_bytes = settings.body_budget_bytes
+        max_ordinary_bytes = max(settings.max_body_bytes, settings.text_reserve_bytes // _ORDINARY_REQUESTS_IN_RESERVE)
+        if not self._is_bulk and body_bytes <= settings.max_body_bytes and size_bytes <= max_ordinary_bytes:
+            limit_bytes += settings.text_reserve_bytes
+        others_bytes = self._budget.used_bytes - self._body_bytes - self._derived_bytes
+        if others_bytes + size_bytes > limit_bytes:
+            message = "the requests in progress fill the server's memory for requests; try again later, or send less"
+            raise unavailable(message, "server_busy", settings.retry_after_s)
 
 
 def body_budget_share(scope: Scope) -> BodyShare:

@@ -26,14 +26,15 @@ from dspark_spark.chat.output_parser import OutputSpec
 from dspark_spark.chat.reasoning import ReasoningParser
 from dspark_spark.chat.tools.template_adapter import TemplateAdapter
 from dspark_spark.engine.api import AsyncEngine, GenerateRequest, SamplingParams
-from dspark_spark.http import journaled_stream, refusals
+from dspark_spark.http import journaled_stream, refusals, request_memory
 from dspark_spark.http.admission import check_model_name, check_priority, is_validate_only, require_engine
 from dspark_spark.http.answer_checks import AnswerChecks
 from dspark_spark.http.anthropic.reply import MessageReply, TokenCount
 from dspark_spark.http.anthropic.request import CountRequest, MessageRequest
 from dspark_spark.http.body import ignored_headers, read_model
+from dspark_spark.http.body_budget import body_budget_share
 from dspark_spark.http.chat_jobs import ChatJob, ChatJobs
-from dspark_spark.http.generation import Arrival, Generation
+from dspark_spark.http.generation import Arrival, Generation, count_choices_at_once
 from dspark_spark.http.image_intake import ImageIntake
 from dspark_spark.http.infill.fim_tokens import NO_FIM_TOKENS, FimTokens, fim_prompt_budget
 from dspark_spark.http.infill.reply import InfillReply
@@ -253,12 +254,23 @@ class CompletionRoutes(Struct, frozen=True):
             requests = await preparation.run(with_prediction, requests, fields.prediction, self.tokenizer, max_context)
         if is_validate_only(request):
             return json_response({}, headers=headers)
+        self._charge_budget(request, fields, requests)
         journal = find_journal(request.scope)
         if fields.stream and journal is not None and journal.is_resumed:
             return await self._resume(request, requests, job, reply)
         if fields.stream:
             return await self._stream(request, requests, job, reply, headers)
         return await _collect_whole_answer(self._generate(request, requests, job), reply, headers)
+
+    def _charge_budget(self, request: Request, fields: GenerationFields, requests: Sequence[GenerateRequest]) -> None:
+        """Charge the memory budget for the choices, and for the answer of a bulk request. Raises ApiError 503."""
+        budget_share = body_budget_share(request.scope)
+        budget_share.set_sequence_count(len(requests))
+        choices_at_once = count_choices_at_once(self.engine, len(requests))
+        budget_share.add(request_memory.estimate_waiting_bytes(requests, choices_at_once, self.tokenizer.vocab_size))
+        if isinstance(fields, CompletionRequest) and (fields.echo or fields.return_token_ids):
+            budget_share.add(request_memory.estimate_echo_bytes(requests))
+        budget_share.prepay_answer(request_memory.estimate_prepaid_bytes(requests))
 
     def _generate(
         self,
@@ -271,8 +283,17 @@ class CompletionRoutes(Struct, frozen=True):
         retry_after_s = self.settings.retry_after_s
         reasoning = job.output_spec.reasoning
         checks = AnswerChecks(self.validator, job.schema_checks, job.output_spec) if job.schema_checks else None
+        budget_share = body_budget_share(request.scope)
         generation = Generation(
-            self.engine, self.metrics, requests, retry_after_s, record, reasoning, finished_indexes, checks
+            self.engine,
+            self.metrics,
+            requests,
+            retry_after_s,
+            record,
+            reasoning,
+            finished_indexes,
+            checks,
+            budget_share,
         )
         interrupt_at_shutdown(request.scope, generation)
         return generation

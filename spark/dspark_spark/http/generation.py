@@ -15,6 +15,7 @@ import time
 from collections.abc import AsyncGenerator, AsyncIterator, Collection, Iterator, Sequence
 from copy import replace
 from itertools import chain
+from typing import cast
 
 from dspark_spark.chat.reasoning import ReasoningTokenCounter, RequestReasoning
 from dspark_spark.engine.api import (
@@ -27,7 +28,10 @@ from dspark_spark.engine.api import (
     SpeculationStats,
     TokenLogprob,
 )
+from dspark_spark.engine.turns import CHOICES_AT_ONCE, count_at_once
+from dspark_spark.http import request_memory
 from dspark_spark.http.answer_checks import AnswerChecks, ChoiceChecker
+from dspark_spark.http.body_budget import BodyShare
 from dspark_spark.http.meter import RequestMeter
 from dspark_spark.http.shutdown import explain_shutdown
 from dspark_spark.monitoring.finish_reasons import FINISH_ABORT, FINISH_ERROR
@@ -35,9 +39,6 @@ from dspark_spark.monitoring.metrics import ServerMetrics
 from dspark_spark.requests.errors import ApiError, ContextOverflowError, bad_request, engine_error, unavailable
 
 logger = logging.getLogger(__name__)
-
-CHOICES_AT_ONCE = 16
-"""The most choices of one HTTP request that are in the engine at a time, so that other requests are not starved."""
 
 
 class ChoiceState:
@@ -105,6 +106,14 @@ def token_counts(choices: Sequence[ChoiceState]) -> tuple[int, int, int]:
     )
 
 
+def count_choices_at_once(engine: AsyncEngine, choice_count: int) -> int:
+    """Return how many of a request's choices are in the engine at a time (see `turns`)."""
+    if choice_count <= CHOICES_AT_ONCE:  # this spares ordinary requests the engine's description
+        return choice_count
+    load = cast(dict[str, int], engine.describe().get("load", {}))
+    return count_at_once(choice_count, load.get("slots", 0))
+
+
 Arrival = tuple[ChoiceState, Delta]
 """A delta, with the choice that it belongs to."""
 
@@ -113,7 +122,7 @@ class Generation:
     """The engine requests of one answer. `start` submits them, and the caller must call `aclose`.
 
     `aclose` writes the token counts into the access log's `record`. `finished_indexes` are choices that ended on
-    another replica, and are not submitted.
+    another replica, and are not submitted. `budget_share` is charged for the output as it arrives.
     """
 
     def __init__(
@@ -126,6 +135,7 @@ class Generation:
         reasoning: RequestReasoning | None = None,
         finished_indexes: Collection[int] = (),
         checks: AnswerChecks | None = None,
+        budget_share: BodyShare | None = None,
     ) -> None:
         self.choices = [ChoiceState(index, request, reasoning) for index, request in enumerate(requests)]
         self.queue_state = QueueState.RUNNING
@@ -136,6 +146,7 @@ class Generation:
         self._metrics = metrics
         self._finished_indexes = finished_indexes
         self._checks = checks
+        self._budget_share = budget_share
         self._access_record = record
         self._retry_after_s = retry_after_s
         # None in place of a delta only wakes `next`, after a change of `queue_state`.
@@ -145,8 +156,9 @@ class Generation:
     def start(self, *, watches_queue: bool = False) -> None:
         """Submit the choices to the engine. With `watches_queue`, `next` returns None when `queue_state` changes."""
         unfinished = [choice for choice in self.choices if choice.index not in self._finished_indexes]
-        later_choices = iter(unfinished[CHOICES_AT_ONCE:])
-        for first_choice in unfinished[:CHOICES_AT_ONCE]:
+        choices_at_once = count_choices_at_once(self._engine, len(unfinished))
+        later_choices = iter(unfinished[choices_at_once:])
+        for first_choice in unfinished[:choices_at_once]:
             self._readers.append(asyncio.create_task(self._run_choices(first_choice, later_choices, watches_queue)))
 
     @property
@@ -225,6 +237,8 @@ class Generation:
             try:
                 checker = ChoiceChecker(self._checks, choice.as_one_delta()) if self._checks else None
                 async for delta in metered_deltas(self._engine, self._metrics, request, checker):
+                    if self._budget_share is not None:
+                        self._budget_share.add_answer(request_memory.estimate_delta_bytes(delta))
                     self._arrivals.put_nowait((choice, delta))
             except Exception as error:
                 self._arrivals.put_nowait((choice, error))

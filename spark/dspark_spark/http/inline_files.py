@@ -13,6 +13,7 @@ from msgspec import Struct
 
 from dspark.images.formats import BASE64_SIGNATURE
 from dspark_spark.http.unpacking import json_object, path_of, too_large
+from dspark_spark.requests.json_size import estimate_parsed_bytes
 
 _FILE_KEY = rb'"(?:file_data|data|base64|url|image_url|image)"\s{0,8}:\s{0,8}'
 _IMAGE_IN_LIST = rb'[\[,]\s{0,64}+(?="(?:data:image|%b))' % BASE64_SIGNATURE.encode()
@@ -36,6 +37,8 @@ class InlineFiles(Struct, frozen=True):
     """The JSON string of each file, with its quotes, by its reference."""
     paths: list[str] = []
     """The path of each reference in the request, such as `messages[0].content[1].image_url.url`."""
+    parsed_bytes: int = 0
+    """The memory of the parsed JSON, which is held beside the body."""
 
     def release(self) -> None:
         """Free the body, after which reading one of its files raises ValueError.
@@ -68,7 +71,7 @@ def parse_with_files(body: memoryview, max_text_bytes: int) -> tuple[dict[str, o
             container.update(json_object(b'{"data":%b}' % bytes(file_strings[reference])))
         elif reference not in path_by_reference:
             path_by_reference[reference] = path_of(location)[:_MAX_PATH_CHARACTERS]
-    return fields, InlineFiles(file_strings, list(path_by_reference.values()))
+    return fields, InlineFiles(file_strings, list(path_by_reference.values()), text_bytes + estimate_parsed_bytes(text))
 
 
 def _extract_files(body: memoryview, max_bytes: int) -> tuple[bytes, dict[str, memoryview]]:

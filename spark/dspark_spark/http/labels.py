@@ -28,8 +28,10 @@ from dspark_spark.chat.conversation import Conversation
 from dspark_spark.chat.reasoning import Phase, ReasoningParser
 from dspark_spark.chat.tools.template_adapter import TemplateAdapter
 from dspark_spark.engine.api import AsyncEngine, GenerateRequest, SamplingParams, TokenLogprob
-from dspark_spark.http import admission
-from dspark_spark.http.generation import CHOICES_AT_ONCE, ChoiceState, Generation
+from dspark_spark.engine.turns import CHOICES_AT_ONCE
+from dspark_spark.http import admission, request_memory
+from dspark_spark.http.body_budget import body_budget_share
+from dspark_spark.http.generation import ChoiceState, Generation
 from dspark_spark.http.middleware import access_record, cache_scope
 from dspark_spark.http.settings import EndpointSettings
 from dspark_spark.http.shutdown import interrupt_at_shutdown
@@ -126,6 +128,8 @@ class LabelReader:
             requests = [self._build_request(labelled, fields.priority or 0, scope) for labelled in prompts]
             if admission.is_validate_only(request):
                 return None
+            if indexes[0] == longest_first[0]:
+                self._charge_budget(request, requests[0], len(text_lengths))
             choices = await self._generate(request, requests)
             for index, labelled, choice in zip(indexes, prompts, choices, strict=True):
                 readings.probabilities[index] = _label_probabilities(choice.logprobs[0], labelled.label_token_ids)
@@ -170,6 +174,13 @@ class LabelReader:
         """Whether a user's message reaches the prompt. A reranker's template takes other roles, and may drop it."""
         samples = [Conversation([{"role": "user", "content": text}], selection=None, param="model") for text in "ab"]
         return len({sample.prompt(self.tokenizer, self.adapter, self.engine.max_context) for sample in samples}) > 1
+
+    def _charge_budget(self, request: Request, longest: GenerateRequest, prompt_count: int) -> None:
+        """Charge the memory budget for a whole batch of the longest prompt, so that no later batch can be refused."""
+        batch = [longest] * min(prompt_count, PROMPTS_AT_ONCE)
+        budget_share = body_budget_share(request.scope)
+        budget_share.set_sequence_count(prompt_count)
+        budget_share.add(request_memory.estimate_waiting_bytes(batch, len(batch), self.tokenizer.vocab_size))
 
     def _build_request(self, labelled: LabelledPrompt, priority: int, scope: str) -> GenerateRequest:
         prompt = labelled.prompt

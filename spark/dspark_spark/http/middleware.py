@@ -15,10 +15,11 @@ from starlette.datastructures import Headers, MutableHeaders
 from starlette.requests import Request
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
+from dspark.errors import is_out_of_memory
 from dspark.models import identity
 from dspark.models.identity import ModelIdentity
 from dspark.process.output import logs
-from dspark_spark.requests.errors import ANTHROPIC_PATH, ApiError, clip
+from dspark_spark.requests.errors import ANTHROPIC_PATH, ApiError, clip, unavailable
 from dspark_spark.requests.paths import normalize_path
 
 logger = logging.getLogger("dspark_spark.http.access")
@@ -77,17 +78,22 @@ class RequestEnvelope:
 
         try:
             await self._app(scope, receive, send_with_id)
-        except Exception:
+        except Exception as error:
             logger.exception("request %s failed", request_id)
             if status == 0:
-                message = "internal error; see the server's log"
-                error = ApiError(500, message, type="server_error", code="internal_error")
-                await error.response()(scope, receive, send_with_id)
+                await _explain_failure(error).response()(scope, receive, send_with_id)
         record.update(status=status, seconds=round(time.monotonic() - started_s, 4))
         if logger.isEnabledFor(logging.INFO):
             # As JSON values: a path may hold a line break.
             line = " ".join(f"{name}={json.dumps(value)}" for name, value in record.items())
             logger.info("%s", line, extra=logs.event("access", **record))
+
+
+def _explain_failure(error: Exception) -> ApiError:
+    """Return the client's error for an exception that no route has handled."""
+    if is_out_of_memory(error):
+        return unavailable("the server is out of memory; try again later, or send less", "out_of_memory", 1)
+    return ApiError(500, "internal error; see the server's log", type="server_error", code="internal_error")
 
 
 def _request_id(client_id: str | None) -> str:

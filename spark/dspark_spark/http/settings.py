@@ -55,9 +55,9 @@ class EndpointSettings:
     max_body_bytes: int = 4 * 1024 * 1024
     """The size above which a request body gets status 413."""
     body_budget_bytes: int = 512 * 1024 * 1024
-    """The size of all bodies in progress above which a further body with large files gets status 503."""
+    """The memory of all requests in progress above which a further bulk or very large request gets status 503."""
     text_reserve_bytes: int = 256 * 1024 * 1024
-    """The bytes beyond that budget that are reserved for bodies of at most `max_body_bytes`."""
+    """The bytes beyond that budget that are reserved for ordinary requests (see `body_budget`)."""
     max_prompts: int = 2048
     """The limit on the prompts, inputs or documents of one request."""
     keepalive_s: float = 15.0

@@ -1,4 +1,4 @@
-"""Counts the objects and lists of a JSON text without parsing it, so that a text with too many can be refused.
+"""Measures a JSON text without parsing it, so that a text that would take too much memory can be refused.
 
 Parsing cannot be interrupted and holds the GIL, and `[]` takes 20 times its size in memory.
 """
@@ -10,6 +10,12 @@ from dspark_spark.requests import preparation
 MAX_CONTAINERS = 2**18
 """The limit on a body's objects and lists: one per 16 bytes of the largest body. `{"type":"string"}` has 17."""
 _CONTAINERS_PER_PART = 4
+_BYTES_PER_CONTAINER = 128
+"""The memory of an object or a list, apart from its keys and values."""
+_BYTES_PER_VALUE = 56
+"""The memory of a key or a value and of its place in a container, apart from its text."""
+_MAX_BYTES_PER_CHARACTER = 4
+"""One emoji makes Python store each character of its string in this many bytes."""
 
 
 def count_containers(text: bytes) -> int:
@@ -22,6 +28,15 @@ def count_containers(text: bytes) -> int:
     is_in_string = np.logical_xor.accumulate(characters == ord('"'))
     is_bracket = (characters == ord("{")) | (characters == ord("["))
     return int(np.count_nonzero(is_bracket & ~is_in_string))
+
+
+def estimate_parsed_bytes(text: bytes) -> int:
+    """Return about how much more memory than the text itself its parsed form takes. It errs on the high side."""
+    container_count = text.count(b"{") + text.count(b"[")
+    value_count = text.count(b",") + text.count(b":")
+    is_ascii = text.isascii() and b"\\u" not in text
+    wide_bytes = 0 if is_ascii else (_MAX_BYTES_PER_CHARACTER - 1) * len(text)
+    return container_count * _BYTES_PER_CONTAINER + value_count * _BYTES_PER_VALUE + wide_bytes
 
 
 def charge_embedded_json(text: bytes) -> None:

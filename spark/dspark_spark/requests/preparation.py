@@ -31,7 +31,9 @@ MAX_SMALL_BODY_BYTES = 32 * 1024
 MAX_SMALL_CONTAINERS = 256
 """The JSON objects and lists of a small request. Some chat templates take time that is quadratic in their number."""
 MAX_PARTS = 50_000
-"""The messages, content parts, tools and calls of one request together. Each takes up to 1 KiB once it is validated."""
+"""The messages, content parts, tools and calls of one request together."""
+BYTES_PER_PART = 1024
+"""The most memory that a part takes once it is validated."""
 THREADS_PER_POOL = 4
 
 
@@ -88,6 +90,12 @@ def mark_large() -> None:
         state.is_large = True
 
 
+def mark_large_if_many(input_count: int) -> None:
+    """Treat a request as large if it has so many inputs that tokenizing them takes long, however short they are."""
+    if input_count > MAX_SMALL_CONTAINERS:
+        mark_large()
+
+
 def is_large() -> bool:
     state = _current.get()
     return state is not None and state.is_large
@@ -110,6 +118,12 @@ def count_parts(count: int = 1) -> None:
     if state.part_count > MAX_PARTS:
         message = f"the request has more than {MAX_PARTS} messages, content parts, tools and calls together; send fewer"
         raise bad_request(message, None, "too_many_parts")
+
+
+def estimate_part_bytes() -> int:
+    """Return the memory of the parts that the current request has been charged for."""
+    state = _current.get()
+    return 0 if state is None else state.part_count * BYTES_PER_PART
 
 
 def reset_part_count() -> None:

@@ -1,6 +1,7 @@
 """Which token ids an embedding server refuses as another tokenizer's, and how it cuts long inputs."""
 
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
@@ -29,7 +30,7 @@ def new_reader(max_context=6, auto_truncate=False):
 
 
 async def read(reader, given, **fields):
-    return [ids.tolist() for ids in await reader.read(EmbeddingRequest(input=given, **fields))]
+    return [ids.tolist() for ids in await reader.read(EmbeddingRequest(input=given, **fields), Mock())]
 
 
 FIRST, *WORDS, LAST = token_ids(" a", " b")

@@ -184,7 +184,7 @@ async def test_a_large_request_blocks_neither_health_nor_a_small_request(monkeyp
     async with serving() as rig:
         large = await begin_blocked(rig, [[number] for number in range(100)])
         assert (await rig.client.get("/health")).is_success
-        held = rig.ask([[150]] * 17)
+        held = rig.ask([[150]] * 70)
         small = rig.ask([200])
         await wait_until_async(lambda: count_requests(rig) == 3)
         rig.model.may_run.set()
@@ -192,8 +192,20 @@ async def test_a_large_request_blocks_neither_health_nor_a_small_request(monkeyp
         firsts = [one["embedding"][0] / one["embedding"][1] for one in (await large).json()["data"]]
         assert firsts == pytest.approx(list(range(100)))
         assert rig.model.passes[:2] == [[0, 1, 2], [3, 200, 4]]
-        assert len((await held).json()["data"]) == 17
-        assert [first for inputs in rig.model.passes for first in inputs][-17:] == [150] * 17
+        assert len((await held).json()["data"]) == 70
+        assert [first for inputs in rig.model.passes for first in inputs][-70:] == [150] * 70
+
+
+async def test_a_request_waits_for_no_bulk_request_of_a_larger_size_class(monkeypatch):
+    monkeypatch.setattr(embedding_engine, "MAX_ACTIVE_INPUTS", 100)
+    async with serving() as rig:
+        large = await begin_blocked(rig, [[1]] * 100)
+        medium = rig.ask([[2]] * 20)
+        await wait_until_async(lambda: count_requests(rig) == 2)
+        rig.model.may_run.set()
+        assert (await large).is_success
+        assert (await medium).is_success
+        assert 2 not in [first for inputs in rig.model.passes for first in inputs][50:]
 
 
 async def test_a_pass_is_filled_up_to_its_tokens_and_a_longer_input_has_its_own():

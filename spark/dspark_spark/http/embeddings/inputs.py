@@ -12,6 +12,8 @@ import numpy as np
 from msgspec import Struct
 
 from dspark_spark.engine.embedding_engine import TokenIds
+from dspark_spark.http import request_memory
+from dspark_spark.http.body_budget import BodyShare
 from dspark_spark.http.embeddings.special_tokens import SpecialTokens
 from dspark_spark.requests import preparation
 from dspark_spark.requests.errors import CONTEXT_OVERFLOW_CODE, ApiError, ContextOverflowError, bad_request
@@ -54,8 +56,8 @@ class InputReader:
         self._auto_truncate = auto_truncate
         self._special_tokens = SpecialTokens.of(tokenizer)
 
-    async def read(self, fields: EmbeddingRequest) -> list[TokenIds]:
-        """Return the ids of each input. Raises ApiError 400."""
+    async def read(self, fields: EmbeddingRequest, budget_share: BodyShare) -> list[TokenIds]:
+        """Return the ids of each input. Raises ApiError 400 or 503."""
         truncation = self._choose_truncation(fields)
         inputs_with_paths = await preparation.run_if_large(_list_inputs, fields.input, self._max_inputs)
         unread_inputs = iter(inputs_with_paths)
@@ -63,9 +65,14 @@ class InputReader:
         _, first_item = inputs_with_paths[0]
         if len(inputs_with_paths) == 1 and isinstance(first_item, str) and len(first_item) <= _MAX_CHARS_ON_EVENT_LOOP:
             return self._read_slice(unread_inputs, truncation, add_special)
+        preparation.mark_large_if_many(len(inputs_with_paths))
+        budget_share.set_sequence_count(len(inputs_with_paths))
+        budget_share.add(len(inputs_with_paths) * request_memory.BYTES_PER_INPUT)
         inputs: list[TokenIds] = []
         while len(inputs) < len(inputs_with_paths):
-            inputs += await preparation.run(self._read_slice, unread_inputs, truncation, add_special)
+            new_inputs = await preparation.run(self._read_slice, unread_inputs, truncation, add_special)
+            budget_share.add(request_memory.estimate_array_bytes(new_inputs))
+            inputs += new_inputs
         return inputs
 
     def _choose_truncation(self, fields: EmbeddingRequest) -> _Truncation | None:

@@ -20,13 +20,14 @@ from dspark_spark.engine.embedding_engine import EmbeddingEngine, EmbeddingError
 from dspark_spark.http import admission, refusals
 from dspark_spark.http.app import model_app
 from dspark_spark.http.body import ignored_headers, read_model
+from dspark_spark.http.body_budget import body_budget_share
 from dspark_spark.http.embeddings.answer import build_answer
 from dspark_spark.http.embeddings.inputs import InputReader, tokenize_text
 from dspark_spark.http.middleware import access_record
 from dspark_spark.http.rerank.cross_encoder import PairReader, check_logits, sigmoid
 from dspark_spark.http.rerank.reply import build_reply
 from dspark_spark.http.rerank.request import PairFields
-from dspark_spark.http.rerank.routes import build_rerank_routes
+from dspark_spark.http.rerank.routes import build_rerank_routes, read_pairs
 from dspark_spark.http.service import ENCODER_ARCHITECTURES, Architecture, StatusRoutes, Tokenized
 from dspark_spark.http.settings import EndpointSettings
 from dspark_spark.http.shutdown import explain_shutdown, interrupt_at_shutdown
@@ -150,14 +151,17 @@ class EmbeddingRoutes(EncoderRoutes):
         is_normalized = fields.read_normalization()
         if is_normalized is None:
             is_normalized = self.engine.is_normalized
-        inputs = await self.input_reader.read(fields)
+        budget_share = body_budget_share(request.scope)
+        inputs = await self.input_reader.read(fields, budget_share)
         token_count = sum(map(len, inputs))
         access_record(request.scope).update(inputs=len(inputs), prompt_tokens=token_count)
         vectors = await self._await_engine(self.engine.embed(inputs))
         build = partial(build_answer, vectors, fields, model, token_count, is_normalized)
         # A single vector takes less time than switching threads.
         answer = build() if len(vectors) == 1 else await asyncio.to_thread(build)
-        return json_response(answer, headers=await _list_ignored(fields))
+        response = json_response(answer, headers=await _list_ignored(fields))
+        budget_share.add_answer(len(response.body))  # a slow client keeps it in memory
+        return response
 
 
 @dataclass(frozen=True, slots=True)
@@ -177,9 +181,9 @@ class CrossEncoderRoutes(EncoderRoutes):
 
     async def _answer(self, request: Request, fields: PairFields, model: str) -> Response:
         wants_logits = fields.wants_logits(self.engine.score_activation)
-        pairs = await preparation.run_if_large(fields.read_pairs, self.settings.max_prompts)
-        inputs = await self.pair_reader.read(fields, pairs)
-        token_count = sum(map(len, inputs))
+        pairs = await read_pairs(request, fields, self.settings.max_prompts)
+        inputs = await self.pair_reader.read(fields, pairs, body_budget_share(request.scope))
+        token_count = inputs.token_count
         access_record(request.scope).update(inputs=len(inputs), prompt_tokens=token_count)
         headers = await _list_ignored(fields)
         if admission.is_validate_only(request):

@@ -7,6 +7,9 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dspark.models.text.pairs import PairFormat, TokenSequence
+from dspark_spark.engine.embedding_engine import TokenIds
+from dspark_spark.http import request_memory
+from dspark_spark.http.body_budget import BodyShare
 from dspark_spark.http.rerank.limit import PairLimit
 from dspark_spark.http.rerank.request import PairFields, TextPair
 from dspark_spark.requests import preparation
@@ -15,6 +18,32 @@ from dspark_spark.requests.tokenizer import TextTokenizer
 
 _PAIRS_PER_SLICE = 32
 """The pairs that are tokenized in one call on a thread. Between calls, other requests get their turn."""
+
+
+class TokenizedPairs:
+    """The pairs of one request. A pair is joined only when its pass is built, so that all share the query's ids."""
+
+    def __init__(self, pair_format: PairFormat) -> None:
+        self.token_count = 0
+        self._pair_format = pair_format
+        self._queries: list[TokenIds] = []
+        self._documents: list[TokenIds] = []
+
+    def __len__(self) -> int:
+        return len(self._documents)
+
+    def __getitem__(self, index: int) -> TokenSequence:
+        return self._pair_format.join(self._queries[index].tolist(), self._documents[index].tolist())
+
+    def append(self, query_ids: list[int], document_ids: list[int]) -> int:
+        """Add a pair, and return the bytes of memory that it takes."""
+        query = np.array(query_ids, np.int32)
+        document = np.array(document_ids, np.int32)
+        is_same_query = bool(self._queries) and np.array_equal(query, self._queries[-1])
+        self._queries.append(self._queries[-1] if is_same_query else query)
+        self._documents.append(document)
+        self.token_count += self._pair_format.special_count + len(query_ids) + len(document_ids)
+        return request_memory.estimate_array_bytes([document] if is_same_query else [query, document])
 
 
 class PairReader:
@@ -28,18 +57,20 @@ class PairReader:
         self._max_context = max_context
         self._auto_truncate = auto_truncate
 
-    async def read(self, fields: PairFields, pairs: Sequence[TextPair]) -> list[TokenSequence]:
-        """Return the model's input for each pair. Raises ApiError 400."""
+    async def read(self, fields: PairFields, pairs: Sequence[TextPair], budget_share: BodyShare) -> TokenizedPairs:
+        """Return the model's input for each pair. Raises ApiError 400 or 503."""
         special_count = self._pair_format.special_count
         limit = PairLimit(fields, self._tokenizer, special_count, self._max_context, auto_truncate=self._auto_truncate)
 
-        def tokenize_pair(pair: TextPair) -> TokenSequence:
-            query_ids, document_ids, kept = limit.tokenize(pair)
-            return self._pair_format.join(query_ids[: kept.query], document_ids[: kept.document])
+        inputs = TokenizedPairs(self._pair_format)
 
-        inputs: list[TokenSequence] = []
+        def add_pair(pair: TextPair) -> int:
+            query_ids, document_ids, kept = limit.tokenize(pair)
+            return inputs.append(query_ids[: kept.query], document_ids[: kept.document])
+
+        preparation.mark_large_if_many(len(pairs))
         for some_pairs in itertools.batched(pairs, _PAIRS_PER_SLICE, strict=False):
-            inputs += await preparation.run(list, map(tokenize_pair, some_pairs))
+            budget_share.add(await preparation.run(sum, map(add_pair, some_pairs)))
         return inputs
 
 

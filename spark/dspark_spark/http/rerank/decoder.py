@@ -17,6 +17,7 @@ from dspark_spark.http.rerank.limit import PairLimit
 from dspark_spark.http.rerank.prompts import SAMPLE, ChatPrompts, RerankerPrompts
 from dspark_spark.http.rerank.reply import build_reply
 from dspark_spark.http.rerank.request import PairFields, TextPair
+from dspark_spark.http.rerank.routes import read_pairs
 from dspark_spark.requests import preparation
 from dspark_spark.requests.errors import json_response
 from dspark_spark.requests.tokenizer import decode_with_special
@@ -35,7 +36,7 @@ class DecoderReranker:
         labels = self._labels
         model = labels.admit(fields)
         wants_logits = fields.wants_logits(SIGMOID)
-        pairs = await preparation.run_if_large(fields.read_pairs, labels.settings.max_prompts)
+        pairs = await read_pairs(request, fields, labels.settings.max_prompts)
         limit = await preparation.run(self._find_limit, fields)
         text_lengths = [len(pair.query.text) + len(pair.document.text) for pair in pairs]
         readings = await labels.read(

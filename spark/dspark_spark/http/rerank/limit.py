@@ -47,7 +47,8 @@ class PairLimit:
                 raise bad_request(message, "truncate_prompt_tokens")
             self.max_tokens = min(asked_tokens, model_tokens)
         self._text_tokens = max(self.max_tokens - other_tokens, 0)
-        self._tokenized_queries: dict[str, tuple[list[int], int]] = {}
+        self._last_query: tuple[str, list[int], int] | None = None
+        """The text, ids and kept length of the last query. Most requests have only one."""
 
     def tokenize(self, pair: TextPair) -> tuple[list[int], list[int], PairLengths]:
         """Return the ids of the query and of the document, and how many of them to keep. Raises ApiError 400.
@@ -55,9 +56,9 @@ class PairLimit:
         A long text is tokenized only in part, but then always beyond what is kept.
         """
         query = pair.query.text
-        if query not in self._tokenized_queries:
-            self._tokenized_queries[query] = self._tokenize_text(query, self._fields.max_tokens_per_query)
-        query_ids, query_tokens = self._tokenized_queries[query]
+        if self._last_query is None or self._last_query[0] != query:
+            self._last_query = (query, *self._tokenize_text(query, self._fields.max_tokens_per_query))
+        _, query_ids, query_tokens = self._last_query
         document_ids, document_tokens = self._tokenize_text(pair.document.text, self._fields.max_tokens_per_doc)
         return query_ids, document_ids, self._fit(pair, PairLengths(query_tokens, document_tokens), self._text_tokens)
 

@@ -6,10 +6,21 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
 
-from dspark_spark.http import refusals
+from dspark_spark.http import refusals, request_memory
 from dspark_spark.http.admission import RANKING_PATHS, SCORE_PATHS
 from dspark_spark.http.body import read_model
-from dspark_spark.http.rerank.request import PairFields, RerankRequest, ScoreRequest
+from dspark_spark.http.body_budget import body_budget_share
+from dspark_spark.http.rerank.request import PairFields, RerankRequest, ScoreRequest, TextPair
+from dspark_spark.requests import preparation
+
+
+async def read_pairs(request: Request, fields: PairFields, max_pairs: int) -> list[TextPair]:
+    """Return the request's pairs, and charge the memory budget for them. Raises ApiError 400 or 503."""
+    pairs = await preparation.run_if_large(fields.read_pairs, max_pairs)
+    budget_share = body_budget_share(request.scope)
+    budget_share.set_sequence_count(len(pairs))
+    budget_share.add(len(pairs) * request_memory.BYTES_PER_PAIR)
+    return pairs
 
 
 def build_rerank_routes(
