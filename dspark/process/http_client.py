@@ -1,21 +1,65 @@
 """A small HTTP client for the commands that talk to a running server. It ignores the environment's proxy settings."""
 
 import json
+import socket
 from collections.abc import Iterable, Iterator, Mapping
 from functools import cache
-from http.client import HTTPResponse
+from http.client import HTTPConnection, HTTPResponse, HTTPSConnection
 from typing import Any, cast
 from urllib.error import HTTPError, URLError
-from urllib.request import OpenerDirector, ProxyHandler, Request, build_opener
+from urllib.request import HTTPHandler, HTTPSHandler, OpenerDirector, ProxyHandler, Request, build_opener
 
 END_OF_STREAM = b"[DONE]"
 """The data of the last server-sent event in OpenAI's API."""
+LOST_HOST_S = 60
+"""The time after which a request fails if its server's host has stopped answering, as after a loss of power."""
+_KEEPALIVE_PROBES = 5
+
+
+def detect_lost_host(connection: socket.socket, after_s: int = 15) -> None:
+    """Let a connection fail once its peer's host has been silent for `after_s`. Such a host sends no TCP reset."""
+    interval_s = max(1, after_s // (_KEEPALIVE_PROBES + 2))
+    idle_s = max(1, after_s - _KEEPALIVE_PROBES * interval_s)
+    options = {
+        "TCP_KEEPIDLE": idle_s,
+        "TCP_KEEPALIVE": idle_s,  # macOS's name
+        "TCP_KEEPINTVL": interval_s,
+        "TCP_KEEPCNT": _KEEPALIVE_PROBES,
+        "TCP_USER_TIMEOUT": after_s * 1000,
+    }
+    connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+    for name, value in options.items():
+        if hasattr(socket, name):
+            connection.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
+
+
+class _WatchedConnection(HTTPConnection):
+    """A connection that notices a lost host within `LOST_HOST_S`, however long its answer may take."""
+
+    def connect(self) -> None:
+        answer_timeout_s = self.timeout
+        self.timeout = min(answer_timeout_s or LOST_HOST_S, LOST_HOST_S)
+        super().connect()
+        self.sock.settimeout(answer_timeout_s)
+        detect_lost_host(self.sock, LOST_HOST_S)
+
+
+class _WatchedTlsConnection(_WatchedConnection, HTTPSConnection):
+    """The same over TLS."""
+
+
+class _WatchedHandler(HTTPHandler, HTTPSHandler):
+    """Makes urllib use those connections."""
+
+    def do_open(self, http_class: Any, req: Request, **arguments: Any) -> HTTPResponse:
+        watched_class = _WatchedTlsConnection if req.type == "https" else _WatchedConnection
+        return super().do_open(watched_class, req, **arguments)
 
 
 @cache
 def load_opener() -> OpenerDirector:
     """Return a urllib opener without proxies. It is built lazily, as reading the system's certificates is slow."""
-    return build_opener(ProxyHandler({}))
+    return build_opener(ProxyHandler({}), _WatchedHandler())
 
 
 def to_base_url(typed_url: str) -> str:

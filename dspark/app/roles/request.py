@@ -161,6 +161,8 @@ class ServeRequest(Struct, frozen=True, kw_only=True):
 
 def read_request(context: typer.Context, options: ServeOptions) -> ServeRequest:
     """Start the log, and check the options against each other. Raises UserError."""
+    if context.obj is not None:
+        options = _without_port_options(options)
     speculative = options.shorthands.merge_into(options.decoding.speculative)
     place = find_place(options.ranks, options.parent_pid)
     model = read_model_options(context, options.model_options, options.model)
@@ -184,6 +186,12 @@ def read_request(context: typer.Context, options: ServeOptions) -> ServeRequest:
         place=place,
         model_sections=read_sections(context, speculative) if is_gateway else None,
     )
+
+
+def _without_port_options(options: ServeOptions) -> ServeOptions:
+    """Drop what a server's --config says about its clients, since the Python API's engine has only its parent."""
+    http = replace(options.http, api_key=None, api_key_file=None, allowed_host=None, requests_per_minute=None)
+    return replace(options, http=http, detach=False)
 
 
 def find_place(ranks: ParallelismOptions, parent_pid: int | None) -> RankPlacement:

@@ -1,7 +1,7 @@
 """Sends a batch to a running server or a cluster, with a thread for each request in flight.
 
-A request is retried if the server is busy, restarting or unreachable. A request that keeps failing on a healthy server
-gets its error instead, so that it cannot hold up the batch.
+A request is retried if the server is busy, restarting or unreachable, but not before its `Retry-After`. A request that
+keeps failing on a healthy server gets its error instead, so that it cannot hold up the batch.
 
 The threads are daemons, so Ctrl-C ends the process at once. Closing their connections cancels their requests.
 """
@@ -11,12 +11,15 @@ import queue
 import threading
 import time
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from copy import replace
+from email.utils import mktime_tz, parsedate_tz
 from http import HTTPStatus
 from http.client import HTTPException
 
+from dspark import system
 from dspark.app import console
-from dspark.errors import UserError
+from dspark.errors import UserError, is_out_of_memory
 from dspark.models import identity
 from dspark.offline.engine_client import InFlight, InProcessReply, InProcessRequest, has_room
 from dspark.process import http_client
@@ -29,10 +32,56 @@ MAX_OUTAGE_S = 600.0
 """The time without any reply after which a failing request is not sent again."""
 FIRST_RETRY_DELAY_S = 0.25
 MAX_RETRY_DELAY_S = 10.0
+MAX_RETRY_AFTER_S = 600.0
+"""The longest `Retry-After` that is waited for. A longer one ends the run, which can be resumed."""
 MAX_FAILURES_WHILE_HEALTHY = 3
 """How often a request may fail on a server that is healthy and not busy. It may be too slow for a proxy, say."""
+_THREAD_STACK_BYTES = 2**20
 _BUSY_STATUSES = (HTTPStatus.TOO_MANY_REQUESTS, HTTPStatus.SERVICE_UNAVAILABLE)
 _RETRIED_STATUSES = (*_BUSY_STATUSES, HTTPStatus.BAD_GATEWAY, HTTPStatus.GATEWAY_TIMEOUT)
+
+
+class _RequestThreads:
+    """Calls `send` in a thread for each request, and `on_reply` with its key and reply in the caller's thread."""
+
+    def __init__(
+        self, send: Callable[[InProcessRequest], InProcessReply], on_reply: Callable[[int, InProcessReply], None]
+    ) -> None:
+        self.in_flight: dict[int, InFlight] = {}
+        self._send = send
+        self._on_reply = on_reply
+        self._outcomes: queue.SimpleQueue[tuple[int, InProcessReply | Exception]] = queue.SimpleQueue()
+
+    def start(self, key: int, request: InProcessRequest) -> None:
+        """Deliver replies until there is room for the request, and send it."""
+        while self.in_flight and not (self._outcomes.empty() and has_room(self.in_flight, request)):
+            self.deliver_next()
+        while True:
+            try:
+                threading.Thread(target=self._run, args=(key, request), name="dspark-batch", daemon=True).start()
+                break
+            except RuntimeError:  # a limit on threads or memory allows only the requests that are in flight
+                if not self.in_flight:
+                    raise
+                self.deliver_next()
+        self.in_flight[key] = InFlight(key, request.choices, len(request.body))
+
+    def deliver_next(self) -> None:
+        """Wait briefly for a request to end, and deliver its reply or raise its error."""
+        try:
+            key, outcome = self._outcomes.get(timeout=SIGNAL_POLL_INTERVAL_S)
+        except queue.Empty:
+            return
+        if isinstance(outcome, Exception):
+            raise outcome
+        del self.in_flight[key]
+        self._on_reply(key, outcome)
+
+    def _run(self, key: int, request: InProcessRequest) -> None:
+        try:
+            self._outcomes.put((key, self._send(request)))
+        except Exception as error:  # the caller's thread raises it
+            self._outcomes.put((key, error))
 
 
 class ServerClient:
@@ -49,7 +98,7 @@ class ServerClient:
         self._last_reply_s = time.monotonic()
         self._has_noted_outage = False
         try:
-            reply = self._send(InProcessRequest("/v1/models"), CHECK_TIMEOUT_S)
+            reply, _ = self._send(InProcessRequest("/v1/models"), CHECK_TIMEOUT_S)
         except (OSError, HTTPException, ValueError) as error:
             raise UserError(f"cannot reach {self._url}: {error}") from None
         if reply.status not in (HTTPStatus.OK, *_RETRIED_STATUSES):
@@ -59,33 +108,19 @@ class ServerClient:
         self, requests: Iterable[tuple[int, InProcessRequest]], on_reply: Callable[[int, InProcessReply], None]
     ) -> None:
         """Send the requests as there is room, and call `on_reply` with each key and reply. Raises UserError."""
-        in_flight: dict[int, InFlight] = {}
-        outcomes: queue.SimpleQueue[tuple[int, InProcessReply | Exception]] = queue.SimpleQueue()
-
-        def run(key: int, request: InProcessRequest) -> None:
-            try:
-                outcomes.put((key, self._send_until_answered(request)))
-            except Exception as error:  # the caller's thread raises it
-                outcomes.put((key, error))
-
-        def deliver_next() -> None:
-            try:
-                key, outcome = outcomes.get(timeout=SIGNAL_POLL_INTERVAL_S)
-            except queue.Empty:
-                return
-            if isinstance(outcome, Exception):
-                raise outcome
-            del in_flight[key]
-            on_reply(key, outcome)
-
+        threads = _RequestThreads(self._send_until_answered, on_reply)
         self._last_reply_s = time.monotonic()
-        for key, request in requests:
-            while in_flight and not (outcomes.empty() and has_room(in_flight, request)):
-                deliver_next()
-            in_flight[key] = InFlight(key, request.choices, len(request.body))
-            threading.Thread(target=run, args=(key, request), name="dspark-batch", daemon=True).start()
-        while in_flight:
-            deliver_next()
+        try:
+            with system.shrink_threads(_THREAD_STACK_BYTES):
+                for key, request in requests:
+                    threads.start(key, request)
+            while threads.in_flight:
+                threads.deliver_next()
+        except (MemoryError, RuntimeError) as error:
+            if not is_out_of_memory(error):
+                raise
+            remedy = "free some memory, or raise `ulimit -v` and `ulimit -u`"
+            raise UserError("no memory is left to send a request", remedy=remedy) from None
 
     def _send_until_answered(self, request: InProcessRequest) -> InProcessReply:
         delay_s = FIRST_RETRY_DELAY_S
@@ -93,9 +128,10 @@ class ServerClient:
         healthy_server_failures = 0
         while True:
             try:
-                reply = self._send(request, REPLY_TIMEOUT_S)
+                reply, retry_after_s = self._send(request, REPLY_TIMEOUT_S)
             except (OSError, HTTPException) as error:
                 reply = _make_error_reply(HTTPStatus.BAD_GATEWAY, f"the connection has failed: {error}")
+                retry_after_s = 0.0
             if reply.status in _RETRIED_STATUSES and reply.status not in _BUSY_STATUSES and self._is_healthy():
                 healthy_server_failures += 1
             if reply.status not in _RETRIED_STATUSES or healthy_server_failures == MAX_FAILURES_WHILE_HEALTHY:
@@ -105,10 +141,14 @@ class ServerClient:
             first_failure_s = first_failure_s or time.monotonic()
             if time.monotonic() - max(first_failure_s, self._last_reply_s) > MAX_OUTAGE_S:
                 raise UserError(f"{self._url} has answered no request for {MAX_OUTAGE_S:g} s: {failure}")
+            if retry_after_s > MAX_RETRY_AFTER_S:
+                raise UserError(
+                    f"{self._url} asks to wait {retry_after_s:.0f} s: {failure}. Run the command again then"
+                )
             if not self._has_noted_outage:
                 self._has_noted_outage = True
                 console.note(f"{self._url}: {failure}. Such requests are sent again.")
-            time.sleep(delay_s)
+            time.sleep(max(delay_s, retry_after_s))
             delay_s = min(2 * delay_s, MAX_RETRY_DELAY_S)
 
     def _is_healthy(self) -> bool:
@@ -118,15 +158,27 @@ class ServerClient:
         except OSError, HTTPException:
             return False
 
-    def _send(self, request: InProcessRequest, timeout_s: float) -> InProcessReply:
-        """Send the request once. Raises OSError or HTTPException, and UserError if the key is refused."""
+    def _send(self, request: InProcessRequest, timeout_s: float) -> tuple[InProcessReply, float]:
+        """Send the request once, and return the reply and the seconds of its `Retry-After`.
+
+        Raises OSError or HTTPException, and UserError if the key is refused.
+        """
         body = json.loads(request.body) if request.body else None
         with http_client.request(self._url + request.path, body, headers=self._headers, timeout_s=timeout_s) as answer:
             if answer.status == HTTPStatus.UNAUTHORIZED:
                 problem = "does not know this API key" if self._headers else "asks for an API key"
                 raise UserError(f"{self._url} {problem}: give one with --api-key-file or DSPARK_API_KEY")
             reply = _read_reply(answer.status, answer.read(), answer.headers.get("x-dspark-ignored-params", ""))
-            return replace(reply, identity=answer.headers.get(identity.HEADER, ""))
+            reply = replace(reply, identity=answer.headers.get(identity.HEADER, ""))
+            return reply, _read_retry_after_s(answer.headers.get("retry-after", ""))
+
+
+def _read_retry_after_s(value: str) -> float:
+    """Return the wait that a `Retry-After` header gives as a number or as a date, or 0 if it gives none."""
+    with suppress(ValueError, OverflowError):
+        date = parsedate_tz(value)
+        return max(0.0, float(value) if date is None else mktime_tz(date) - time.time())
+    return 0.0
 
 
 def _read_reply(status: int, raw: bytes, ignored_fields: str) -> InProcessReply:

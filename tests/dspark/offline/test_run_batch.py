@@ -2,13 +2,17 @@
 
 import json
 import os
+import socket
 import subprocess
 import sys
 import threading
+import time
 import tracemalloc
 from contextlib import closing, nullcontext, suppress
+from email.utils import formatdate
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 import typer
@@ -22,6 +26,7 @@ from dspark.offline.run_batch import command, output_file, server_client
 from dspark.offline.run_batch.input_file import BatchLine, open_input
 from dspark.offline.run_batch.job import BatchFileJob
 from dspark.offline.run_batch.output_file import OutputFile
+from dspark.process import http_client
 from dspark_spark.http.settings import fingerprint
 from tests.e2e.embeddings.models import write_bert
 from tests.support.processes import wait_until
@@ -55,6 +60,8 @@ class EchoHandler(BaseHTTPRequestHandler):
         identities = self.server.identities
         if text := identities.get((request or {}).get("model"), identities.get(None)):
             self.send_header(identity.HEADER, text)
+        if status == 429 and self.server.retry_after:
+            self.send_header("Retry-After", self.server.retry_after)
         self.end_headers()
         self.wfile.write(json.dumps(body).encode())
 
@@ -77,6 +84,7 @@ def server(monkeypatch):
         echo.probe_status = 200
         echo.health_status = 200
         echo.authorization = None
+        echo.retry_after = None
         threading.Thread(target=echo.serve_forever, args=(0.01,), daemon=True).start()
         yield echo
         echo.shutdown()
@@ -359,6 +367,61 @@ def test_a_busy_server_is_asked_again_for_a_while(run, server, output, monkeypat
     assert read_ids(output) == ["a"]
 
 
+@pytest.mark.parametrize(
+    ("header", "wait_s"), [("30", 30), (formatdate(1090, usegmt=True), 90), ("-5", 0.001), ("soon", 0.001)]
+)
+def test_a_line_is_not_sent_again_before_its_retry_after(run, server, monkeypatch, header, wait_s):
+    waits_s = []
+    clock = SimpleNamespace(sleep=waits_s.append, time=lambda: 1000, monotonic=time.monotonic)
+    monkeypatch.setattr(server_client, "time", clock)
+    server.retry_after = header
+    server.statuses += [429]
+    assert run(make_line("a")) == 0
+    assert waits_s == [wait_s]
+
+
+def test_a_retry_after_of_a_day_ends_the_run(run, server):
+    server.retry_after = "86400"
+    with pytest.raises(UserError, match="asks to wait 86400 s"):
+        run(make_line("a", status=429))
+
+
+@pytest.mark.parametrize("max_threads", [0, 2])
+def test_a_limit_on_threads_lowers_the_requests_in_flight(run, output, monkeypatch, max_threads):
+    start = threading.Thread.start
+    attempts = []
+
+    def start_within_limit(thread):
+        if thread.name == "dspark-batch":
+            attempts.append(thread)
+            if len(attempts) % 3 == 0 or not max_threads:
+                raise RuntimeError("can't start new thread")
+        start(thread)
+
+    monkeypatch.setattr(threading.Thread, "start", start_within_limit)
+    lines = [make_line(name) for name in "abcdefg"]
+    if max_threads:
+        assert run(*lines) == 0
+        assert read_ids(output) == list("abcdefg")
+    else:
+        with pytest.raises(UserError, match="no memory is left"):
+            run(*lines)
+
+
+@pytest.mark.skipif(not hasattr(socket, "TCP_KEEPIDLE"), reason="the system has other socket options")
+def test_a_request_notices_a_lost_host_within_two_minutes(server):
+    url = f"http://127.0.0.1:{server.server_port}/health"
+    with http_client.request(url, timeout_s=server_client.REPLY_TIMEOUT_S) as answer:
+        connection = answer.fp.raw._sock
+        idle_s, interval_s, probes = (
+            connection.getsockopt(socket.IPPROTO_TCP, option)
+            for option in (socket.TCP_KEEPIDLE, socket.TCP_KEEPINTVL, socket.TCP_KEEPCNT)
+        )
+        assert connection.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE)
+        assert idle_s + probes * interval_s < 120
+        assert connection.gettimeout() == server_client.REPLY_TIMEOUT_S
+
+
 @pytest.mark.parametrize("status", [502, 504, None])
 def test_a_line_that_always_fails_on_a_healthy_server_gets_its_error(run, server, output, monkeypatch, status):
     monkeypatch.setattr(server_client, "MAX_OUTAGE_S", 20.0)
@@ -477,7 +540,8 @@ def test_a_batch_that_is_killed_twice_ends_with_each_id_once(packed_pair, tmp_pa
     source = tmp_path / "in.jsonl"
     source.write_text("\n".join(make_line(number, url, **body) for number, (url, body) in enumerate(80 * routes)))
     config = tmp_path / "config.yaml"
-    config.write_text("threads: 1\nnum-speculative-tokens: 0\n")
+    server_options = "api-key-file: ./missing\nallowed-host: llm.example.org\nrequests-per-minute: 1\ndetach: true\n"
+    config.write_text(f"threads: 1\nnum-speculative-tokens: 0\n{server_options}")
     command = [sys.executable, "-P", "-m", "dspark.cli", "run-batch", "-i", source, "-o", output]
     command += ["--model", packed_pair.target, "--config", config]
     output.touch()
