@@ -78,7 +78,7 @@ def host_usage(model: Footprint, shape: CacheShape) -> MemoryUsage:
     usage = _usage(model, host_part, shape, device_count=1)
     saved_state_bytes = shape.slots * model.states_per_slot * model.saved_state_bytes
     weight_bytes = usage.weight_bytes - pageable_host_bytes(model) + _moe_cache_bytes(model) * (1 - dedicated_share)
-    return MemoryUsage(weight_bytes, usage.kv_bytes + saved_state_bytes)
+    return MemoryUsage(weight_bytes + model.pinned_bytes, usage.kv_bytes + saved_state_bytes)
 
 
 def pageable_host_bytes(model: Footprint) -> float:

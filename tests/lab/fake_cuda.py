@@ -131,6 +131,8 @@ class FakeCuda:
         self.hooks: list[Callable[[Call], None]] = []
         self.early_hooks: list[Callable[[Callable[..., Any], tuple[Any, ...]], None]] = []
         """Each is called with a function and its arguments before that runs."""
+        self.registered_bytes: dict[int, int] = {}
+        """The size of each range that `cudaHostRegister` has pinned, by its address."""
         self.waits = 0
         """The number of waits, which unlike `counts.blocking` is never reset. Work queued before the last is done."""
         self._lock = threading.RLock()
@@ -480,8 +482,25 @@ def _cuda_functions(gpu: FakeCuda) -> dict[str, Any]:
         "max_memory_allocated": lambda device=None: gpu.peak,
         "reset_peak_memory_stats": lambda device=None: setattr(gpu, "peak", gpu.memory),
         "empty_cache": lambda: None,
+        **_pinning_functions(gpu),
         **graph_functions(gpu),
     }
+
+
+def _pinning_functions(gpu: FakeCuda) -> dict[str, Any]:
+    """What replaces the functions of `torch.cuda` that pin existing memory."""
+
+    def register(address: int, size_bytes: int, flags: int) -> int:
+        is_pinned_already = address in gpu.registered_bytes
+        gpu.registered_bytes[address] = size_bytes
+        return int(is_pinned_already)
+
+    def check_error(code: int) -> None:
+        if code:
+            raise RuntimeError("CUDA error: part or all of the requested memory range is already mapped")
+
+    runtime = SimpleNamespace(cudaHostRegister=register, cudaHostUnregister=gpu.registered_bytes.pop)
+    return {"cudart": lambda: runtime, "check_error": check_error}
 
 
 def main() -> None:

@@ -28,6 +28,7 @@ from dspark.models.engines.on_torch.operators import PLAIN_TORCH, Operators
 from dspark.models.engines.on_torch.placing import joined_weights
 from dspark.models.engines.on_torch.ragged_attention import RaggedAttention
 from dspark.models.engines.on_torch.rotation import RopeTable
+from dspark.models.engines.on_torch.sparse_attention import SegmentSelector
 from dspark.models.engines.on_torch.staging import DeviceStaging
 from dspark.models.files.stored_tensor import StoredTensor
 from dspark.models.segments import Logits, Segment
@@ -90,20 +91,39 @@ class _OneStream:
         return _Outputs(hidden, hidden, x.isfinite().all())
 
 
-class _SeveralStreams:
-    """The layers of a head like Qwen4's, whose hidden state is its residual streams before the last mixer."""
+class StreamHeadLayers:
+    """The layers of a head like Qwen4's, whose hidden state is its residual streams before the last `mixer`."""
 
     def __init__(
-        self, config: DecoderConfig, weights: dict[str, Tensor | Matrix], rope: RopeTable, staging: DeviceStaging
+        self,
+        config: DecoderConfig,
+        weights: dict[str, Tensor | Matrix],
+        rope: RopeTable,
+        operators: Operators = PLAIN_TORCH,
     ) -> None:
         assert config.hyper_connections is not None
-        outer_weights = LayerWeights(weights, "model.", config.rms_eps)
+        outer_weights = LayerWeights(weights, "model.", config.rms_eps, operators)
         self._embedding = outer_weights.embedding
         self._embedding_norm = outer_weights.norm("join_embedding_norm")
         self._hidden_norm = outer_weights.stream_norm("join_hidden_norm", config.hyper_connections.streams)
         self._join = outer_weights.linear("join")
-        self._mixer = HyperConnectionMixer(config, "head_mixer", outer_weights, injects=False)
-        self._layer = HyperLayer(config, 0, LayerWeights(weights, "model.layers.0.", config.rms_eps), rope)
+        self.mixer = HyperConnectionMixer(config, "head_mixer", outer_weights, injects=False)
+        self.layer = HyperLayer(config, 0, LayerWeights(weights, "model.layers.0.", config.rms_eps, operators), rope)
+
+    def join(self, ids: Tensor, input_hidden: Tensor) -> Tensor:
+        """Return the input of `layer`, for tokens and the hidden states before them. Each stream is joined alone."""
+        normed = self._hidden_norm(input_hidden)
+        embedded = self._embedding_norm(self._embedding[ids])[:, None].expand_as(normed)
+        return self._join(torch.cat([embedded, normed], dim=-1).flatten(0, 1)).reshape(input_hidden.shape)
+
+
+class _SeveralStreams:
+    """A pass over `StreamHeadLayers`."""
+
+    def __init__(
+        self, config: DecoderConfig, weights: dict[str, Tensor | Matrix], rope: RopeTable, staging: DeviceStaging
+    ) -> None:
+        self._layers = StreamHeadLayers(config, weights, rope)
         self._rope = rope
         self._staging = staging
 
@@ -111,12 +131,10 @@ class _SeveralStreams:
         self, cache: KVCache, segments: Sequence[Segment], input_hidden: Tensor, output_rows: Sequence[int]
     ) -> _Outputs:
         ids, positions, rows = self._staging.upload(*_in_segment_order(segments, output_rows))
-        normed = self._hidden_norm(input_hidden)
-        embedded = self._embedding_norm(self._embedding[ids])[:, None].expand_as(normed)
-        joined = self._join(torch.cat([embedded, normed], dim=-1).flatten(0, 1)).reshape(input_hidden.shape)
-        streams, _ = self._layer(joined, PassInputs(cache, segments, self._rope.at(positions)))
+        inputs = PassInputs(self._rope.at(positions), SegmentSelector(cache, segments))
+        streams, _ = self._layers.layer(self._layers.join(ids, input_hidden), inputs)
         hidden = streams[rows]
-        return _Outputs(hidden, self._mixer(hidden), streams.isfinite().all())
+        return _Outputs(hidden, self._layers.mixer(hidden), streams.isfinite().all())
 
 
 def _in_segment_order(segments: Sequence[Segment], output_rows: Sequence[int]) -> list[NDArray[np.int64]]:

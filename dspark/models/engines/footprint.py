@@ -99,6 +99,8 @@ class Footprint(Struct, frozen=True, kw_only=True):
     weight_bytes: float = 0
     pageable_bytes: float = 0
     """The part of `weight_bytes` that need not fit into RAM, which is the experts with `--mmap-experts`."""
+    pinned_bytes: int = 0
+    """The host's RAM that holds an n-gram table for a GPU to read. It is not part of `weight_bytes`."""
     position_bytes: int = 0
     slot_bytes: int = 0
     spare_bytes: int = 0

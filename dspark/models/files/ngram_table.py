@@ -1,12 +1,12 @@
 """Looks up Qwen4's n-gram embeddings, in a table that stays on disk. `config.NgramConfig` says how a model uses them.
 
-The table may be larger than all other weights together, but a token reads only a few of its rows. So it is never
-loaded: it is not among a source's `stored` tensors, no engine converts it, and no memory plan counts it. The operating
-system's page cache holds what was read recently.
+The table may be larger than all other weights together, but a token reads only a few of its rows. So it is not
+among a source's `stored` tensors, and the operating system's page cache holds what was read recently. Only the engine
+`cuda` may load it (`on_cuda.pinned_table`), and only then does a memory plan count it.
 """
 
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
 import numpy as np
@@ -51,18 +51,26 @@ class NgramTable:
         self, ngrams: NgramConfig, constants: NgramHash, shards: Sequence[StoredTensor], scale: float = 1
     ) -> None:
         _check(ngrams, constants, shards)
-        self._ngrams = ngrams
+        self.config = ngrams
+        self.constants = constants
+        self.row_count = sum(shard.shape[0] for shard in shards)
         self._multipliers = np.array(constants.multipliers, np.int64)
         self._head_rows = np.array(constants.head_rows, np.int64)
         self._head_offsets = np.array(constants.head_offsets, np.int64)
-        self._kind = shards[0].kind
-        self._scale = np.float32(scale)
+        self.kind = shards[0].kind
+        self.is_fp8 = self.kind == NewerFormat.F8_E4M3
+        self.scale = np.float32(scale)
         self._rows = ScatteredRows([shard.data for shard in shards])
+
+    @property
+    def loaded_bytes(self) -> int:
+        """The memory that the table would take if it were loaded, where every format but FP8 becomes bf16."""
+        return self.row_count * self.config.head_dim * (1 if self.is_fp8 else 2)
 
     def row_indices(self, windows: NDArray[np.int64]) -> NDArray[np.int64]:
         """Return the row of each head, as [tokens, heads]. A row of `windows` is a token and its predecessors."""
         hashes = np.bitwise_xor.accumulate(windows * self._multipliers, axis=1)[:, 1:]
-        indices: NDArray[np.int64] = hashes.repeat(self._ngrams.heads_per_size, axis=1) % self._head_rows
+        indices: NDArray[np.int64] = hashes.repeat(self.config.heads_per_size, axis=1) % self._head_rows
         return indices + self._head_offsets
 
     def embed(self, windows: NDArray[np.int64]) -> NDArray[np.float32]:
@@ -71,11 +79,19 @@ class NgramTable:
         Call it once for all tokens of a pass, so that the disk gets all requests before the first is waited for.
         """
         data = self._rows.gather(self.row_indices(windows).reshape(-1))
-        if self._kind == NewerFormat.F8_E4M3:
+        return self.decode(data).reshape(len(windows), self.config.width)
+
+    def decode(self, data: NDArray[np.uint8]) -> NDArray[np.float32]:
+        """Return the scaled values of stored rows."""
+        if self.is_fp8:
             values = FP8_VALUES[data]
         else:
-            values = as_floats(StoredTensor(self._kind, data, (len(data), self._ngrams.head_dim)))
-        return (values * self._scale).reshape(len(windows), self._ngrams.width)
+            values = as_floats(StoredTensor(self.kind, data, (len(data), self.config.head_dim)))
+        return values * self.scale
+
+    def read_pieces(self, piece_bytes: int) -> Iterator[tuple[slice, NDArray[np.uint8]]]:
+        """Yield all stored rows in pieces of about this size, each with the indices of its rows."""
+        return self._rows.read_pieces(piece_bytes)
 
 
 def _check(ngrams: NgramConfig, constants: NgramHash, shards: Sequence[StoredTensor]) -> None:

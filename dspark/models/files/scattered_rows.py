@@ -7,7 +7,7 @@ Releasing those pages again costs several times as much as the reads.
 
 import mmap
 import weakref
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import cast
 
@@ -67,6 +67,18 @@ class ScatteredRows:
             file.prefetch(offset, row_bytes)
         data = b"".join([file.read(offset, row_bytes) for file, offset in reads])
         return np.frombuffer(data, np.uint8).reshape(-1, row_bytes)[result_order]
+
+    def read_pieces(self, piece_bytes: int) -> Iterator[tuple[slice, NDArray[np.uint8]]]:
+        """Yield the whole matrix in pieces of about this size, each with the indices of its rows."""
+        piece_rows = max(piece_bytes // self._row_bytes, 1)
+        for number, shard in enumerate(self._shards):
+            for start in range(0, len(shard), piece_rows):
+                piece = shard[start : start + piece_rows]
+                if self._files:
+                    offset = int(self._file_offsets[number]) + start * self._row_bytes
+                    piece = np.frombuffer(self._files[number].read(offset, piece.nbytes), np.uint8).reshape(piece.shape)
+                first_row = int(self._first_rows[number]) + start
+                yield slice(first_row, first_row + len(piece)), piece
 
 
 def _open_files(shards: Sequence[np.ndarray]) -> list[_File]:

@@ -10,6 +10,7 @@ The host launches them back to back, and waits once, for the verdicts. It commit
 Each part is padded to a size of its own (`pad_count`), so few graphs serve all batches. One graph for the whole round
 would need every combination of those sizes. A graph is captured when its size first occurs. A pass of more than
 `MAX_GRAPH_TOKENS` is launched kernel by kernel, which the GPU takes longer to compute than the host to launch.
+An n-gram table that is still on disk costs one more graph before `forward`, and a wait while the host reads its rows.
 
 A *row* is a token of the pass that needs logits, and a *record* is what the sampler knows of a request.
 """
@@ -29,6 +30,7 @@ from dspark.models.engines.on_cuda.paged_cache import PagedKVCache
 from dspark.models.engines.on_cuda.paged_decoder import PagedDecoder
 from dspark.models.engines.on_cuda.sizes import MAX_GRAPH_TOKENS, pad_count
 from dspark.models.engines.on_torch.graphs import StepGraphs
+from dspark.models.segments import FINAL_NORM
 from dspark.sampling.on_device.records import RECORD_WORDS
 from dspark.sampling.on_device.sampler import DeviceSampler
 
@@ -74,12 +76,16 @@ class DeviceRound:
         self._rows = MirroredTable(max_rows, 2, device)
 
         # What one part leaves for the next.
-        hidden_size = network.config.hidden_size
-        self._hidden = torch.zeros(max_pass_tokens, hidden_size, dtype=network.dtype, device=device)
-        tap_width = len(self._tap_layers) * hidden_size
+        config = network.config
+        self._hidden = torch.zeros(max_pass_tokens, config.residual_width, dtype=network.dtype, device=device)
+        tap_width = sum(config.residual_width if tap == FINAL_NORM else config.hidden_size for tap in self._tap_layers)
         self._taps = torch.zeros(max_pass_tokens, tap_width, dtype=torch.bfloat16, device=device)
         self.logits = torch.empty(max_rows, network.config.vocab_size, dtype=torch.float32, device=device)
         """The logits of the last round's rows."""
+        self._ngram_embeddings: Tensor | None = None
+        if (look_up := decoder.ngram_lookup) and look_up.is_on_disk:
+            self._ngram_windows = torch.zeros(max_pass_tokens, look_up.config.size, dtype=torch.int64, device=device)
+            self._ngram_embeddings = self._hidden.new_zeros(max_pass_tokens, look_up.config.width)
 
         # The results.
         self._host_ids = torch.zeros(max_rows, dtype=torch.int64, pin_memory=True)
@@ -136,11 +142,20 @@ class DeviceRound:
         self._batch.ids[self._draft_places.on_device[:padded_count, :depth]] = drafts
 
     def forward(self) -> None:
-        self._run(("forward", self._padded_tokens), self._forward, self._padded_tokens)
+        token_count = self._padded_tokens
+        if (look_up := self._decoder.ngram_lookup) and self._ngram_embeddings is not None:
+            self._run(("ngrams", token_count), self._find_ngram_windows, token_count)
+            self._ngram_embeddings[:token_count] = look_up(self._ngram_windows[:token_count])
+        self._run(("forward", token_count), self._forward, token_count)
+
+    def _find_ngram_windows(self) -> None:
+        tokens = self._batch.read(self._padded_tokens)
+        self._ngram_windows[: self._padded_tokens] = self._decoder.find_ngram_windows(self._cache, tokens)
 
     def _forward(self) -> None:
         token_count = self._padded_tokens
-        hidden, taps = self._decoder.run(self._cache, self._batch.read(token_count), self._tap_layers)
+        embeddings = None if self._ngram_embeddings is None else self._ngram_embeddings[:token_count]
+        hidden, taps = self._decoder.run(self._cache, self._batch.read(token_count), self._tap_layers, embeddings)
         self._hidden[:token_count] = hidden
         if taps is not None:
             self._taps[:token_count] = taps

@@ -18,7 +18,18 @@ from dspark_spark.monitoring.metrics import ServerMetrics
 from tests.support.rig import Rig
 
 
-def cuda_rig(target, drafter=None, *, depth=4, lookup=None, kernels=False, suppressed=(), fields=None, **settings):
+def cuda_rig(
+    target,
+    drafter=None,
+    *,
+    depth=4,
+    lookup=None,
+    kernels=False,
+    suppressed=(),
+    fields=None,
+    pins_table=True,
+    **settings,
+):
     """Without `kernels`, the reference operators compute in fp32, so that texts can be compared with the CPU's."""
     settings = EngineSettings(
         **{"slots": 4, "max_context": 256, "max_num_batched_tokens": 64, "adaptive_depth": False, **settings}
@@ -30,6 +41,8 @@ def cuda_rig(target, drafter=None, *, depth=4, lookup=None, kernels=False, suppr
 
         arithmetic = {"operators": TritonOperators(torch.device("cuda"))}
     model = PagedTarget.load(source, device="cuda", max_positions=settings.max_context + depth + 1, **arithmetic)
+    if pins_table and model.decoder.ngram_lookup:
+        model.decoder.ngram_lookup.pin(uses_kernels=kernels)
     model = suppressing(model, suppressed, source.config.vocab_size)
     resolved = None
     if drafter is not None:

@@ -4,24 +4,37 @@ It leaves every other model and GPU to the engine `torch`. Importing this module
 plan memory without it.
 """
 
+import logging
 from copy import replace
+from functools import cached_property
+from typing import Any
 
 from dspark.models.config import DecoderConfig, ModelConfigError
 from dspark.models.engines.engine import CUDA, TORCH, ModelEngineOptions
 from dspark.models.engines.footprint import Footprint
 from dspark.models.engines.on_cuda.attention_plan import count_tile_rows
-from dspark.models.engines.on_cuda.sizes import count_activation_bytes, count_replay_bytes, describe_paged_decoder
+from dspark.models.engines.on_cuda.sizes import (
+    choose_window,
+    count_activation_bytes,
+    count_replay_bytes,
+    describe_paged_decoder,
+)
 from dspark.models.engines.on_torch.engine import TorchEngine
 from dspark.models.engines.on_torch.kept_formats import count_weight_bytes
 from dspark.models.engines.shares import RankShare
 from dspark.models.files.target_source import TargetSource
 from dspark.models.segments import Target
 from dspark.process.installation import packages
+from dspark.process.memory import host_memory
+
+logger = logging.getLogger(__name__)
 
 MAX_HEAD_DIM = 512
 MIN_COMPUTE_CAPABILITY = (8, 0)
 """Ampere's, which is the first with bf16."""
 _LARGE_GPU_BYTES = 70 << 30
+_MAX_PINNED_SHARE = 0.5
+"""The share of the free RAM that an n-gram table may take. Pinned memory cannot be swapped or reclaimed."""
 
 
 class CudaEngine(TorchEngine):
@@ -38,7 +51,7 @@ class CudaEngine(TorchEngine):
             raise self._refusal(obstacle)
         # As in vLLM, a large GPU gets long prefill chunks. A small one lacks the VRAM, and would stall its streams.
         self.default_prefill_chunk_tokens = 4096 if _count_vram_bytes(options) >= _LARGE_GPU_BYTES else 1024
-        self.description = describe_paged_decoder(source.config)
+        self.description = describe_paged_decoder(source.config, choose_window(source.config))
         self.layout = f"{CUDA}, paged, torch {packages.torch_version()}"
 
     def _refusal(self, reason: str) -> ModelConfigError:
@@ -60,14 +73,36 @@ class CudaEngine(TorchEngine):
         config = self.source.config
         footprint = super().footprint()
         slot_bytes = footprint.slot_bytes + count_replay_bytes(config)
-        return replace(footprint, activation_bytes=count_activation_bytes(config), slot_bytes=slot_bytes)
+        return replace(
+            footprint,
+            activation_bytes=count_activation_bytes(config),
+            slot_bytes=slot_bytes,
+            pinned_bytes=self._pinned_bytes,
+        )
+
+    @cached_property
+    def _pinned_bytes(self) -> int:
+        """The RAM for the n-gram table, or 0 if that stays on disk. Its place changes no bit of the results."""
+        if self.options.gpus is not None or not self.source.config.ngrams:
+            return 0
+        table = self.source.ngram_table()
+        assert table is not None
+        free_bytes = host_memory.free_bytes() - (self.weight_bytes() if _shares_ram(self.options) else 0)
+        return table.loaded_bytes if table.loaded_bytes <= _MAX_PINNED_SHARE * free_bytes else 0
 
     def _load(self, positions: int | None, share: RankShare | None) -> Target:
         from dspark.models.engines.on_cuda.target import PagedTarget
 
         options = self.options
+        pinned_bytes = self._pinned_bytes  # before the weights take their memory
         target = PagedTarget.load(self.source, device=options.device, max_positions=positions, threads=options.threads)
         self.kernels = target.kernels  # known only now, since kernels that fail their self-check are replaced
+        if look_up := target.decoder.ngram_lookup:
+            if pinned_bytes:
+                logger.info("loading the n-gram table into %.1f GiB of pinned RAM", pinned_bytes / (1 << 30))
+                look_up.pin(uses_kernels=target.decoder.operators.uses_kernels)
+            else:
+                logger.warning("the n-gram table would take over half of the free RAM, so each step reads it from disk")
         return target
 
 
@@ -75,23 +110,34 @@ def _count_vram_bytes(options: ModelEngineOptions) -> int:
     """Return the memory of the GPU, or 0 if there is none. `check_device` reports that."""
     if options.gpus:
         return options.gpus[0].total
+    gpu = _describe_gpu(options)
+    return int(gpu.total_memory) if gpu else 0
+
+
+def _shares_ram(options: ModelEngineOptions) -> bool:
+    """Return whether the GPU allocates from the host's RAM, as a DGX Spark's does."""
+    gpu = _describe_gpu(options)
+    return bool(gpu and gpu.is_integrated)
+
+
+def _describe_gpu(options: ModelEngineOptions) -> Any:
+    """Return torch's properties of this machine's GPU, or None if it has none or the plan is for another machine."""
     if options.gpus is not None or not packages.has("torch"):
-        return 0
+        return None
     import torch
 
     try:
-        return int(torch.cuda.get_device_properties(torch.device(options.device)).total_memory)
+        return torch.cuda.get_device_properties(torch.device(options.device))
     except RuntimeError, AssertionError:
-        return 0
+        return None
 
 
 def find_unsupported_feature(config: DecoderConfig) -> str | None:
     """Return a part of the architecture that the engine lacks, or None if it computes the model."""
     attention_layers = [layer for layer in map(config.layer, range(config.layers)) if layer.kv_heads]
     is_used_by_feature = {
-        "hyper-connections": config.hyper_connections,
-        "n-gram embeddings": config.ngrams,
-        "sparse attention": config.indexer,
+        "an indexer with heads of this size": (indexer := config.indexer)
+        and (indexer.head_dim > MAX_HEAD_DIM or indexer.head_dim % (2 * indexer.block_tokens)),
         "normed values without normed queries": config.value_norm and not config.qk_norm,
         f"heads of more than {MAX_HEAD_DIM} dimensions": any(each.head_dim > MAX_HEAD_DIM for each in attention_layers),
         "so many query heads for each KV head": any(

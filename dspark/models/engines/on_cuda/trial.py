@@ -13,19 +13,23 @@ from functools import partial
 import torch
 from torch import Tensor
 
-from dspark.models.config import DecoderConfig, MoeConfig
+from dspark.models.config import DecoderConfig, IndexerConfig, MoeConfig, NgramConfig
 from dspark.models.engines.on_cuda.attention_plan import SPAN_TOKENS
 from dspark.models.engines.on_cuda.paged_attention import PagedOperators
 from dspark.models.engines.on_cuda.paged_batch import SegmentArrays
 from dspark.models.engines.on_cuda.paged_cache import PagedKVCache
 from dspark.models.engines.on_cuda.paged_decoder import PagedDecoder
+from dspark.models.engines.on_cuda.sizes import PAGE_TOKENS
 from dspark.models.engines.on_torch.coded.experts_on_torch import Gating
 from dspark.models.engines.on_torch.decoder import TargetModel
 from dspark.models.engines.on_torch.graphs import StepGraphs
 from dspark.models.engines.on_torch.kept_formats import WEIGHTS_PER_SCALE, MatrixFormat, choose_format
 from dspark.models.engines.on_torch.matrix import Matrix
 from dspark.models.engines.on_torch.routed_experts import ExpertProjection, ExpertWeights
+from dspark.models.engines.on_torch.sparse_attention import mark_visible
 from dspark.models.engines.on_torch.triton_trial import RELATIVE_TOLERANCE, describe_triton_error
+from dspark.models.files.ngram_table import NgramHash, NgramTable
+from dspark.models.files.stored_tensor import from_floats
 from dspark.models.files.target_source import TargetSource
 from dspark.models.segments import Segment
 from dspark.models.shapes import target_shapes
@@ -33,6 +37,7 @@ from dspark.models.shapes import target_shapes
 logger = logging.getLogger(__name__)
 
 _TRIAL_WIDTH = 256
+_TRIAL_TABLE_ROWS = 103
 _EXAMPLE_CONFIG = DecoderConfig(
     vocab_size=_TRIAL_WIDTH,
     hidden_size=_TRIAL_WIDTH,
@@ -84,6 +89,8 @@ def find_kernel_fault(
                     return fault
                 if config.experts and (fault := _compare_experts(device, config.experts, matrix_format)):
                     return fault
+            if config.indexer and (fault := _compare_selections(device, config.indexer)):
+                return fault
             return _compare_passes(device, config)
     except Exception as error:  # Triton's compiler, the C compiler and the driver each raise their own types
         return describe_triton_error(error)
@@ -162,6 +169,27 @@ def _compare_experts(device: torch.device, config: MoeConfig, matrix_format: Mat
     return _judge(f"experts in {matrix_format}", results, expected)
 
 
+def _compare_selections(device: torch.device, config: IndexerConfig) -> str | None:
+    """Check which blocks an indexer selects. Its inputs are small integers, so scores are exact, and many tie."""
+    from dspark.models.engines.on_cuda.kernels import block_selection
+
+    blocks_per_page = PAGE_TOKENS // config.block_tokens
+    page_count = 2 * config.budget_blocks // blocks_per_page + 2
+    random = torch.Generator().manual_seed(0)
+    keys = torch.randint(-1, 2, (page_count * blocks_per_page, config.head_dim), generator=random)
+    queries = torch.randint(-1, 2, (_COMPARED_TOKENS, config.heads, config.head_dim), generator=random)
+    start = page_count * PAGE_TOKENS - _COMPARED_TOKENS
+    positions = torch.arange(start, start + _COMPARED_TOKENS)
+    pages = keys.view(page_count, blocks_per_page, 2, -1).transpose(1, 2).contiguous().to(device, torch.bfloat16)
+    block_tables = torch.arange(page_count, dtype=torch.int32)[None]
+    addresses = block_tables.to(device), torch.zeros_like(positions).to(device), positions.to(device)
+    scratch = torch.empty(32 * len(keys), device=device)
+    selected = block_selection.select(queries.to(device, torch.bfloat16), config, pages, addresses, scratch)
+    is_visible = mark_visible(config, queries, keys, start)[:, :: config.block_tokens]
+    expected = [row.nonzero()[: config.budget_blocks, 0].tolist() for row in is_visible]
+    return None if selected.tolist() == expected else "the kernels select the wrong blocks for attention on this GPU"
+
+
 def _judge(operator: str, results: Sequence[Tensor], expected: Tensor) -> str | None:
     first, *others = results
     if not all(torch.equal(first, other) for other in others):
@@ -170,7 +198,13 @@ def _judge(operator: str, results: Sequence[Tensor], expected: Tensor) -> str | 
 
 
 def _shrink(config: DecoderConfig) -> DecoderConfig:
-    """Return a narrow model with one layer of each kind. It has no experts, since rounding can change their choice."""
+    """Return a narrow model with one layer of each kind.
+
+    It has no experts, and attends to all blocks, since rounding can change the choice of both.
+    """
+    indexer = config.indexer
+    if indexer and indexer.budget_tokens < _PROMPT_TOKENS:
+        indexer = replace(indexer, budget_tokens=2 * SPAN_TOKENS)
     kinds = sorted({(config.is_recurrent(layer), config.window(layer)) for layer in range(config.layers)})
     recurrent_layers = tuple(index for index, (is_recurrent, _) in enumerate(kinds) if is_recurrent)
     return replace(
@@ -182,12 +216,24 @@ def _shrink(config: DecoderConfig) -> DecoderConfig:
         max_context=_PROMPT_TOKENS,
         windows=tuple(window for _, window in kinds) if config.windows else (),
         delta_net=config.delta_net and replace(config.delta_net, layers=recurrent_layers),
+        indexer=indexer,
+        ngrams=config.ngrams and replace(config.ngrams, layer=recurrent_layers[0]),
         unrotated_layers=(),
         reusing_layers=0,
         experts=None,
         # Random heads would attend to one key alone, and rounding would decide which.
         unscaled_scores=False,
     )
+
+
+def _make_ngram_table(config: NgramConfig) -> NgramTable:
+    random = torch.Generator().manual_seed(0)
+    multipliers = torch.randint(1 << 44, (config.size,), generator=random).tolist()
+    constants = NgramHash(
+        multipliers, [_TRIAL_TABLE_ROWS - 2] * config.heads, [head % 3 for head in range(config.heads)]
+    )
+    rows = torch.randn(_TRIAL_TABLE_ROWS, config.head_dim, generator=random)
+    return NgramTable(config, constants, [from_floats(rows.numpy())])
 
 
 def _compare_passes(device: torch.device, config: DecoderConfig) -> str | None:
@@ -204,15 +250,25 @@ def _compare_passes(device: torch.device, config: DecoderConfig) -> str | None:
     prompt = torch.randint(config.vocab_size, (_PROMPT_TOKENS,), generator=random).tolist()
 
     def run_prompt(operators: PagedOperators) -> tuple[PagedDecoder, PagedKVCache, Tensor]:
-        network = TargetModel(config, weights, device=str(device), dtype=torch.bfloat16, operators=operators)
+        table = config.ngrams and _make_ngram_table(config.ngrams)
+        network = TargetModel(
+            config, weights, device=str(device), dtype=torch.bfloat16, ngram_table=table, operators=operators
+        )
         decoder = PagedDecoder(network, operators)
+        if decoder.ngram_lookup:
+            decoder.ngram_lookup.pin(uses_kernels=operators.uses_kernels)
         cache = decoder.new_cache(1, _PROMPT_TOKENS)
         hidden, _ = decoder.run_segments(cache, [Segment(0, 0, prompt)])
         return decoder, cache, network.head(hidden[-_COMPARED_TOKENS:].clone())[0]
 
     decoder, cache, prompt_logits = run_prompt(TritonOperators(device))
-    if not _is_close(prompt_logits, run_prompt(PagedOperators())[2]):
+    _, reference_cache, reference_logits = run_prompt(PagedOperators())
+    if not _is_close(prompt_logits, reference_logits):
         return "the kernels' logits are wrong on this GPU"
+    if config.indexer:  # its block keys, in the last tensor, have had no effect on these logits
+        block_keys = (each.networks[-1][:, each.block_tables[0, :1]] for each in (cache, reference_cache))
+        if not _is_close(*block_keys):
+            return "the kernels' index keys are wrong on this GPU"
     if not torch.equal(_step_in_graph(decoder, cache, prompt), prompt_logits):
         return "the kernels' logits differ between a prompt and single steps on this GPU"
     return None

@@ -10,6 +10,7 @@ from torch import Tensor
 from dspark.models.engines.on_cuda.kernels import attention as attention_kernels
 from dspark.models.engines.on_cuda.kernels import delta_net, experts, matmul, rotation
 from dspark.models.engines.on_cuda.kernels.norm import rms_norm
+from dspark.models.engines.on_cuda.kernels.streams import TritonStreamOperators
 from dspark.models.engines.on_cuda.paged_attention import PagedAttention, PagedOperators
 from dspark.models.engines.on_cuda.paged_recurrence import PagedRecurrence
 from dspark.models.engines.on_torch.attention import Attention
@@ -68,6 +69,7 @@ class TritonOperators(PagedOperators):
 
     can_capture = True
     uses_kernels = True
+    streams = TritonStreamOperators()
 
     def __init__(self, device: torch.device) -> None:
         gpu_name = torch.cuda.get_device_name(device)
@@ -109,20 +111,20 @@ class TritonOperators(PagedOperators):
         queries = rotation.rotate_and_store(
             qkv,
             attention.find_pages(layer).pages,
-            (attention.cache.block_tables, attention.tokens.slots, attention.tokens.positions),
+            (attention.find_block_tables(layer), attention.tokens.slots, attention.tokens.positions),
             angles if transform.has_rope else None,
             norms,
             transform.heads,
             transform.query_scale,
         )
-        return self.attend_to_pages(queries, attention, layer, sinks)
+        return attention(layer, queries, None, sinks)
 
     def attend_to_pages(self, queries: Tensor, attention: PagedAttention, layer: int, sinks: Tensor | None) -> Tensor:
         pages, head_kind = attention.find_pages(layer)
         attended: Tensor = attention_kernels.attend(
             queries.contiguous(),
             pages,
-            attention.cache.block_tables,
+            attention.find_block_tables(layer),
             attention.tokens.slots,
             attention.find_keys(layer),
             attention.scale_for(queries),

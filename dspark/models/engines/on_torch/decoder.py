@@ -31,11 +31,13 @@ from dspark.models.engines.on_torch.hyper_layer import HyperConnectionMixer, Hyp
 from dspark.models.engines.on_torch.kv_cache import KVCache
 from dspark.models.engines.on_torch.layer_weights import LayerWeights
 from dspark.models.engines.on_torch.matrix import Matrix
+from dspark.models.engines.on_torch.ngram_layer import NgramPass, SegmentNgrams
 from dspark.models.engines.on_torch.operators import PLAIN_TORCH, Operators
 from dspark.models.engines.on_torch.placing import joined_weights
 from dspark.models.engines.on_torch.ragged_attention import RaggedAttention
 from dspark.models.engines.on_torch.recurrence import Recurrence
 from dspark.models.engines.on_torch.rotation import RopeTable
+from dspark.models.engines.on_torch.sparse_attention import BlockSelector, SegmentSelector
 from dspark.models.engines.on_torch.staging import DeviceStaging
 from dspark.models.engines.shares import RankShare
 from dspark.models.files.ngram_table import NgramTable
@@ -81,13 +83,16 @@ class TargetModel:
     ) -> None:
         if config.ngrams and ngram_table is None:
             raise ValueError("a model with n-grams needs its table")
-        self._share = share
-        self._ngram_table = ngram_table
+        self.share = share
+        self.operators = operators
+        self.ngram_table = ngram_table
         self.config = config
         self.device = torch.device(device)
         self.dtype = dtype
         named_weights = weights.items() if isinstance(weights, Mapping) else weights
         placed = joined_weights(config, named_weights, self.device, dtype)
+        self.placed_weights = {} if self.device.type == "cpu" else dict(placed)
+        """The tensors that a GPU computes with, into which `in_place` copies new weights. A CPU's are repacked."""
         self.staging = DeviceStaging(self.device, grows=True)
         self._embedding_scale = torch.tensor(config.embedding_scale, dtype=dtype).item()  # rounded, as in training
         self._embedding_norm = operators.norm(None, config.rms_eps) if config.embedding_norm else None
@@ -205,7 +210,25 @@ class TargetModel:
         )
         if recurrence:
             recurrence.place(tables)
-        inputs = PassInputs(cache, segments, self._rope.at(positions), recurrence, ngram_embeddings.to(self.dtype))
+        ngrams = None
+        if self.config.ngrams and cache.recurrent:
+            rings = cache.recurrent.ngram_inputs
+            ngrams = SegmentNgrams(self.config.ngrams, ngram_embeddings.to(self.dtype), rings, segments)
+        select_blocks = SegmentSelector(cache, segments)
+        streams, taps = self.run_streams(ids, positions, select_blocks, tap_layers, recurrence, ngrams)
+        return streams[logit_indices], taps
+
+    def run_streams(
+        self,
+        ids: Tensor,
+        positions: Tensor,
+        select_blocks: BlockSelector,
+        tap_layers: Sequence[int],
+        recurrence: RecurrentPass | None,
+        ngrams: NgramPass | None,
+    ) -> tuple[Tensor, Tensor | None]:
+        """Do what `run_layers` does, for a model with several residual streams."""
+        inputs = PassInputs(self._rope.at(positions), select_blocks, recurrence, ngrams)
         streams = self._embed_tokens(ids).repeat(1, self.config.residual_width // self.config.hidden_size)
         taps = [self._average_streams(streams)] if STREAM_MEAN + EMBEDDING_TAP in tap_layers else []
         for index, layer in enumerate(self._hyper_layers):
@@ -218,7 +241,7 @@ class TargetModel:
             taps.append(self._norm(streams))
         if FINAL_NORM in tap_layers:
             taps.append(streams)
-        return streams[logit_indices], torch.cat([tap.to(torch.bfloat16) for tap in taps], dim=-1) if taps else None
+        return streams, torch.cat([tap.to(torch.bfloat16) for tap in taps], dim=-1) if taps else None
 
     def _average_streams(self, streams: Tensor) -> Tensor:
         return streams.reshape(len(streams), -1, self.config.hidden_size).mean(1, dtype=torch.float32)
@@ -226,9 +249,9 @@ class TargetModel:
     def _embed_ngrams(self, cache: KVCache, segments: Sequence[Segment]) -> np.ndarray:
         """Read the n-gram embeddings of a pass from the table. The result is empty for a model without one."""
         context = cache.recurrent.ngram_context if cache.recurrent else None
-        if self._ngram_table is None or context is None:
+        if self.ngram_table is None or context is None:
             return np.empty(0, np.float32)
-        return self._ngram_table.embed(context.windows(segments))
+        return self.ngram_table.embed(context.windows(segments))
 
     def run_layers(
         self,
@@ -239,7 +262,7 @@ class TargetModel:
         recurrence: RecurrentPass | None = None,
     ) -> tuple[Tensor, Tensor | None]:
         """Run the embedding and all layers. Return the residual stream before the final norm, and the taps."""
-        assert not self._hyper_layers, "the host plans a pass over sparse attention: call `TargetModel.forward`"
+        assert not self._hyper_layers, "a model with several residual streams needs `run_streams`"
         angles = self._rope.at(positions)
         window_angles = self._window_rope.at(positions) if self._window_rope else angles
         x = self._embed_tokens(ids)
@@ -259,8 +282,8 @@ class TargetModel:
         return x, torch.cat(taps, dim=-1) if taps else None
 
     def _embed_tokens(self, ids: Tensor) -> Tensor:
-        if self._share is None or (local_ids := self._share.embedding_rows) is None:
+        if self.share is None or (local_ids := self.share.embedding_rows) is None:
             return self.embed[ids]
         clamped_ids = ids.clamp(local_ids.start, local_ids.stop - 1)
         local_rows = self.embed[clamped_ids - local_ids.start].masked_fill_((clamped_ids != ids)[:, None], 0)
-        return self._share.ranks.sum_tensor(local_rows)
+        return self.share.ranks.sum_tensor(local_rows)

@@ -5,37 +5,30 @@ gates them into the input of an attention or MLP, and says how much of the outpu
 `config.HyperConnections` has the formulas.
 """
 
-from collections.abc import Sequence
 from dataclasses import dataclass
-from functools import reduce
 
-import torch
 from torch import Tensor
 
 from dspark.models.config import DecoderConfig
-from dspark.models.engines.on_torch.activations import sigmoid, silu
 from dspark.models.engines.on_torch.decoder_layer import SelfAttention
 from dspark.models.engines.on_torch.delta_layer import DeltaLayer
+from dspark.models.engines.on_torch.delta_mixer import RecurrentPass
 from dspark.models.engines.on_torch.feed_forward import Mlp, MoeLayer, all_reduce
-from dspark.models.engines.on_torch.kv_cache import KVCache
 from dspark.models.engines.on_torch.layer_weights import LayerWeights
-from dspark.models.engines.on_torch.ngram_layer import NgramLayer
-from dspark.models.engines.on_torch.recurrence import Recurrence
+from dspark.models.engines.on_torch.ngram_layer import NgramLayer, NgramPass
 from dspark.models.engines.on_torch.rotation import RopeTable
-from dspark.models.engines.on_torch.sparse_attention import BlockIndexer
+from dspark.models.engines.on_torch.sparse_attention import BlockIndexer, BlockSelector
 from dspark.models.engines.shares import NetworkRanks
-from dspark.models.segments import Segment
 
 
 @dataclass(frozen=True, slots=True)
 class PassInputs:
-    """What the layers read of a pass besides its streams. The tokens are in the order of the `segments`."""
+    """What the layers read of a pass besides its streams. Each engine supplies the parts that use its cache."""
 
-    cache: KVCache
-    segments: Sequence[Segment]
     angles: tuple[Tensor, Tensor]
-    recurrence: Recurrence | None = None
-    ngram_embeddings: Tensor | None = None
+    select_blocks: BlockSelector
+    recurrence: RecurrentPass | None = None
+    ngrams: NgramPass | None = None
 
 
 class HyperConnectionMixer:
@@ -43,6 +36,7 @@ class HyperConnectionMixer:
 
     def __init__(self, config: DecoderConfig, name: str, weights: LayerWeights, *, injects: bool = True) -> None:
         assert config.hyper_connections is not None
+        self._operators = weights.operators.streams
         self._stream_count = config.hyper_connections.streams
         self._low_rank = config.hyper_connections.rank
         self._norm = weights.stream_norm(f"{name}.norm", self._stream_count)
@@ -54,18 +48,11 @@ class HyperConnectionMixer:
         return self.read(streams)[0]
 
     def read(self, streams: Tensor) -> tuple[Tensor, Tensor]:
-        """Return the mixed input, and the write gates [tokens, streams] for `inject`."""
+        """Return the mixed input, and the write gates [tokens, streams] for `StreamOperators.inject`."""
         normed = self._norm(streams)
-        down_output = self._down(normed.flatten(1)) / self._stream_count
-        read_gates = sigmoid(self._up(silu(down_output[:, : self._low_rank])))
-        gated = read_gates.view_as(normed) * normed
-        mixed_input = reduce(torch.add, gated.unbind(1)) / self._stream_count
-        return mixed_input, 2 * sigmoid(down_output[:, self._low_rank :])
-
-
-def inject(streams: Tensor, output: Tensor, write_gates: Tensor) -> Tensor:
-    """Add the `output` [tokens, hidden] of an attention or MLP to every stream."""
-    return streams + (write_gates[:, :, None] * output[:, None]).flatten(1)
+        down_output = self._down(normed.flatten(1))
+        up_input, write_gates = self._operators.activate(down_output, self._low_rank, self._stream_count)
+        return self._operators.mix(normed, self._up(up_input)), write_gates
 
 
 class HyperLayer:
@@ -80,6 +67,7 @@ class HyperLayer:
         ranks: NetworkRanks | None = None,
     ) -> None:
         self._ranks = ranks
+        self._inject = weights.operators.streams.inject
         has_ngrams = config.ngrams is not None and config.ngrams.layer == index
         self._ngrams = NgramLayer(config, weights) if has_ngrams else None
         self._attention_mixer = HyperConnectionMixer(config, "attention_mixer", weights)
@@ -90,13 +78,18 @@ class HyperLayer:
 
     def __call__(self, streams: Tensor, inputs: PassInputs) -> tuple[Tensor, Tensor]:
         """Return the streams after this layer, and its attention's input, which drafters may read."""
-        if self._ngrams is not None:
-            assert inputs.ngram_embeddings is not None
-            streams = streams + self._ngrams(streams, inputs.ngram_embeddings, inputs.cache, inputs.segments)
-        attention_input, write_gates = self._attention_mixer.read(streams)
-        streams = inject(streams, all_reduce(self._attention(attention_input, inputs), self._ranks), write_gates)
+        streams, attention_input = self.add_attention(streams, inputs)
         mlp_input, write_gates = self._mlp_mixer.read(streams)
-        return inject(streams, self._feed_forward(mlp_input), write_gates), attention_input
+        return self._inject(streams, self._feed_forward(mlp_input), write_gates), attention_input
+
+    def add_attention(self, streams: Tensor, inputs: PassInputs) -> tuple[Tensor, Tensor]:
+        """Run only the layer's first half, which is all that writes to the cache. The results are as for a call."""
+        if self._ngrams is not None:
+            assert inputs.ngrams is not None
+            streams = streams + self._ngrams(streams, inputs.ngrams)
+        attention_input, write_gates = self._attention_mixer.read(streams)
+        attended = all_reduce(self._attention(attention_input, inputs), self._ranks)
+        return self._inject(streams, attended, write_gates), attention_input
 
 
 class _DeltaNet:
@@ -116,4 +109,5 @@ class _Sparse:
         self._layer = SelfAttention(config, index, weights)
 
     def __call__(self, x: Tensor, inputs: PassInputs) -> Tensor:
-        return self._layer(x, inputs.angles, self._indexer(x, inputs.angles, inputs.cache, inputs.segments))
+        attention = inputs.select_blocks(self._indexer, self._indexer.project(x), inputs.angles)
+        return self._layer(x, inputs.angles, attention)

@@ -4,10 +4,9 @@ The torch decoder's constructors ask for these operations by name, so they need 
 """
 
 from collections.abc import Callable
-from dataclasses import dataclass
+from functools import partial
 
 from torch import Tensor
-from torch.nn import functional as F
 
 from dspark.models.engines.on_torch.linear import ConcatenatedLinear, Linear
 from dspark.models.engines.on_torch.matrix import Matrix
@@ -15,17 +14,6 @@ from dspark.models.engines.on_torch.operators import PLAIN_TORCH, Operators
 from dspark.models.engines.on_torch.placing import FUSED_MODULES
 
 EMBEDDING = "model.embed_tokens.weight"
-
-
-@dataclass(frozen=True, slots=True)
-class StreamNorm:
-    """RMS norm of each residual stream alone, from [tokens, streams * hidden] to [tokens, streams, hidden]."""
-
-    weight: Tensor
-    eps: float
-
-    def __call__(self, x: Tensor) -> Tensor:
-        return F.rms_norm(x.reshape(len(x), *self.weight.shape), self.weight.shape[1:], None, self.eps) * self.weight
 
 
 class LayerWeights:
@@ -65,8 +53,9 @@ class LayerWeights:
         weight = self._take_optional(f"{name}.weight")
         return (lambda x: x) if weight is None else self.operators.norm(weight, eps or self.eps)
 
-    def stream_norm(self, name: str, streams: int) -> StreamNorm:
-        return StreamNorm(self.take(name).view(streams, -1), self.eps)
+    def stream_norm(self, name: str, stream_count: int) -> Callable[[Tensor], Tensor]:
+        """Return a norm of each residual stream alone, from [tokens, streams * hidden] to [tokens, streams, hidden]."""
+        return partial(self.operators.streams.norm, gain=self.take(name).view(stream_count, -1), eps=self.eps)
 
     def linear(self, name: str) -> Linear:
         """Return a linear layer. A fused one takes a product for each run of its parts that have one format."""

@@ -4,58 +4,76 @@
 """
 
 from collections.abc import Sequence
+from typing import NamedTuple, Protocol
 
 import torch
 from torch import Tensor
 
-from dspark.models.config import DecoderConfig
-from dspark.models.engines.on_torch.activations import sigmoid, silu
-from dspark.models.engines.on_torch.kv_cache import KVCache
+from dspark.models.config import DecoderConfig, NgramConfig
+from dspark.models.engines.on_torch.activations import silu
 from dspark.models.engines.on_torch.layer_weights import LayerWeights
+from dspark.models.engines.on_torch.streams import NgramNorms
 from dspark.models.segments import Segment
 
-_MIN_SCORE = 1e-6
+
+class NgramPass(Protocol):
+    """What the n-gram layer needs of a pass. Both parts depend on the tokens before it."""
+
+    @property
+    def embeddings(self) -> Tensor:
+        """The tokens' rows of the table, as [tokens, `NgramConfig.width`]."""
+
+    def convolve(self, new_inputs: Tensor, weights: Tensor) -> Tensor:
+        """Convolve `new_inputs` [tokens, width] with `weights` [taps, width], and keep them for later passes."""
 
 
 class NgramLayer:
     """Everything after the lookup of the embeddings. It computes in fp32, except for the key and value projections."""
 
     def __init__(self, config: DecoderConfig, weights: LayerWeights) -> None:
-        assert config.ngrams is not None
-        assert config.hyper_connections is not None
-        streams = config.hyper_connections.streams
-        self._ngrams = config.ngrams
+        self._operators = weights.operators.streams
         self._key = weights.linear("ngrams.key_proj")
         self._value = weights.linear("ngrams.value_proj")
-        self._key_norm = weights.stream_norm("ngrams.key_norm", streams)
-        self._query_norm = weights.stream_norm("ngrams.query_norm", streams)
-        self._conv_norm = weights.stream_norm("ngrams.conv_norm", streams)
+        key_gain, query_gain, conv_gain = (
+            weights.take(f"ngrams.{name}_norm").view(-1, config.hidden_size) for name in ("key", "query", "conv")
+        )
+        self._norms = NgramNorms(key_gain, query_gain, conv_gain, weights.eps)
         self._conv_weights = weights.take("ngrams.conv1d").T.contiguous()
 
-    def __call__(self, streams: Tensor, embeddings: Tensor, cache: KVCache, segments: Sequence[Segment]) -> Tensor:
+    def __call__(self, streams: Tensor, ngrams: NgramPass) -> Tensor:
         """Return what is added to the streams."""
-        assert cache.recurrent is not None
-        keys = self._key_norm(self._key(embeddings).float())
-        scores = (keys * self._query_norm(streams.float())).sum(-1, keepdim=True) * keys.shape[-1] ** -0.5
-        gates = sigmoid(scores.abs().clamp_(min=_MIN_SCORE).sqrt_() * scores.sign())
-        update = (gates * self._value(embeddings).float()[:, None]).flatten(1)
-        by_segment = torch.split(self._conv_norm(update).flatten(1), [len(segment.tokens) for segment in segments])
-        convolved = [
-            self._convolve(inputs, cache.recurrent.ngram_inputs[segment.slot], segment.start)
-            for segment, inputs in zip(segments, by_segment, strict=True)
-        ]
-        return (update + silu(torch.cat(convolved))).to(streams.dtype)
+        keys = self._key(ngrams.embeddings)
+        values = self._value(ngrams.embeddings)
+        update, conv_inputs = self._operators.gate_ngrams(streams, keys, values, self._norms)
+        return (update + silu(ngrams.convolve(conv_inputs, self._conv_weights))).to(streams.dtype)
 
-    def _convolve(self, new_inputs: Tensor, ring: Tensor, start: int) -> Tensor:
+
+class SegmentNgrams(NamedTuple):
+    """The `NgramPass` of the engine `torch`, which loops over the segments. `rings` are the slots' earlier inputs."""
+
+    config: NgramConfig
+    embeddings: Tensor
+    rings: Tensor
+    segments: Sequence[Segment]
+
+    def convolve(self, new_inputs: Tensor, weights: Tensor) -> Tensor:
+        by_segment = torch.split(new_inputs, [len(segment.tokens) for segment in self.segments])
+        convolved = [
+            self._convolve_segment(inputs, weights, self.rings[segment.slot], segment.start)
+            for segment, inputs in zip(self.segments, by_segment, strict=True)
+        ]
+        return torch.cat(convolved)
+
+    def _convolve_segment(self, new_inputs: Tensor, weights: Tensor, ring: Tensor, start: int) -> Tensor:
         """Convolve a segment's inputs. Its slot's `ring` buffer supplies the earlier inputs, and receives the new."""
         if not start:
             ring.zero_()  # the positions before the text count as zeros
         end = start + len(new_inputs)
-        earlier_positions = torch.arange(start - self._ngrams.history, start, device=new_inputs.device)
+        earlier_positions = torch.arange(start - self.config.history, start, device=new_inputs.device)
         inputs = torch.cat([ring[earlier_positions % len(ring)], new_inputs])
         kept_positions = torch.arange(max(start, end - len(ring)), end, device=new_inputs.device)
         ring[kept_positions % len(ring)] = new_inputs[-len(ring) :]
-        total = inputs[: len(new_inputs)] * self._conv_weights[0]
-        for tap in range(1, len(self._conv_weights)):
-            total += inputs[tap * self._ngrams.size :][: len(new_inputs)] * self._conv_weights[tap]
+        total = inputs[: len(new_inputs)] * weights[0]
+        for tap in range(1, len(weights)):
+            total += inputs[tap * self.config.size :][: len(new_inputs)] * weights[tap]
         return total

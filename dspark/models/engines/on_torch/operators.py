@@ -17,6 +17,7 @@ from dspark.models.engines.on_torch.linear import Linear
 from dspark.models.engines.on_torch.matrix import Matrix
 from dspark.models.engines.on_torch.rotation import rotate
 from dspark.models.engines.on_torch.routed_experts import ExpertWeights, RoutedExperts, build_routed_sum
+from dspark.models.engines.on_torch.streams import StreamOperators
 from dspark.models.engines.shares import NetworkRanks
 
 
@@ -67,6 +68,7 @@ class Operators:
 
     takes_all_formats = False
     """Whether matrices may be in any `MatrixFormat`. Otherwise only experts may be quantised, in MXFP4."""
+    streams = StreamOperators()
 
     def linear(self, weight: Matrix, bias: Tensor | None = None) -> Linear:
         return Linear(weight, bias)

@@ -45,10 +45,12 @@ class RecurrentCache:
     value head's b (for the update's strength) and a (for the decay).
 
     A model with n-gram embeddings, such as Qwen4, also keeps each slot's last tokens in `ngram_context`, and the
-    inputs of the n-gram convolution in `ngram_inputs` [slots, ring_rows, width].
+    inputs of the n-gram convolution in `ngram_inputs` [slots, ring_rows, width]. The host of the engine `cuda` does
+    not know the drafts of a pass. So with `is_paged`, those tokens are on the device, in `ngram_tokens`, and both
+    tensors have one more slot, for the tokens that pad a batch.
     """
 
-    def __init__(self, config: DecoderConfig, slots: int, device: torch.device) -> None:
+    def __init__(self, config: DecoderConfig, slots: int, device: torch.device, *, is_paged: bool = False) -> None:
         assert config.delta_net is not None
         self.net = net = config.delta_net
         self.ring_rows = MAX_REPLAY_TOKENS + net.convolution - 1
@@ -56,8 +58,12 @@ class RecurrentCache:
         self.states = torch.zeros(layers, slots, net.value_heads, net.key_dim, net.value_dim, device=device)
         self.inputs = torch.zeros(layers, slots * self.ring_rows, net.channels + 2 * net.value_heads, device=device)
         ngrams = config.ngrams
-        self.ngram_context = NgramContext(ngrams, slots) if ngrams else None
-        self.ngram_inputs = torch.zeros(slots, ngrams.ring_rows if ngrams else 0, config.residual_width, device=device)
+        self.ngram_context = NgramContext(ngrams, slots) if ngrams and not is_paged else None
+        ngram_slots = slots + 1 if is_paged else slots
+        input_rows = ngrams.ring_rows if ngrams else 0
+        self.ngram_inputs = torch.zeros(ngram_slots, input_rows, config.residual_width, device=device)
+        kept_tokens = ngrams.ring_tokens if ngrams and is_paged else 0
+        self.ngram_tokens = torch.zeros(ngram_slots, kept_tokens, dtype=torch.int32, device=device)
         self._tracker = RollbackTracker(slots)
 
     def begin(self, segments: Sequence[Segment]) -> list[RecurrentSegmentWork]:
@@ -109,4 +115,5 @@ class RecurrentCache:
     def _list_tensors(self, slot: int) -> list[Tensor]:
         """Return a slot's tensors. Each is contiguous, so a GPU needs no extra VRAM to transfer it."""
         parts = [*self.states[:, slot], *self.inputs[:, slot * self.ring_rows : (slot + 1) * self.ring_rows]]
-        return [*parts, self.ngram_inputs[slot]] if self.ngram_context else parts
+        ngram_parts = self.ngram_inputs[slot], self.ngram_tokens[slot].view(torch.float32)
+        return [*parts, *(part for part in ngram_parts if part.numel())]

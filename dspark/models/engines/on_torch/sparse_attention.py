@@ -9,53 +9,79 @@ the whole slot under a mask. Neither synchronises a GPU with the host.
 
 from collections.abc import Sequence
 from functools import reduce
+from typing import NamedTuple, Protocol
 
 import torch
 from torch import Tensor
 
 from dspark.models.config import IndexerConfig
+from dspark.models.engines.on_torch.attention import Attention
 from dspark.models.engines.on_torch.kv_cache import KVCache
 from dspark.models.engines.on_torch.layer_weights import LayerWeights
 from dspark.models.engines.on_torch.masked import attend_masked
+from dspark.models.engines.on_torch.operators import Norm
 from dspark.models.engines.on_torch.ragged_attention import attend_together, attends_one_by_one
 from dspark.models.engines.on_torch.rotation import RopeTable, rotate
 from dspark.models.segments import Segment
 
 
 class BlockIndexer:
-    def __init__(self, indexer: IndexerConfig, layer: int, weights: LayerWeights, rope: RopeTable) -> None:
-        self._indexer = indexer
-        self._layer = layer
-        self._rope = rope
+    """One layer's indexer, without its cached keys."""
+
+    def __init__(self, config: IndexerConfig, layer: int, weights: LayerWeights, rope: RopeTable) -> None:
+        self.config = config
+        self.layer = layer
+        self.rope = rope
+        self.query_norm = Norm(weights.take("indexer.q_norm"), weights.eps)
+        self.key_norm = Norm(weights.take("indexer.k_norm"), weights.eps)
         self._projection = weights.linear("indexer.qk_proj")
-        self._q_norm = weights.norm("indexer.q_norm")
-        self._k_norm = weights.norm("indexer.k_norm")
 
-    def __call__(
-        self, x: Tensor, angles: tuple[Tensor, Tensor], cache: KVCache, segments: Sequence[Segment]
-    ) -> SparseAttention:
-        """Store the index keys of the layer's input `x`, and return the attention for its tokens."""
-        projected = torch.unflatten(self._projection(x), 1, (-1, self._indexer.head_dim))  # the queries, then one key
-        lengths = [len(segment.tokens) for segment in segments]
-        for segment, raw_keys in zip(segments, torch.split(projected[:, -1], lengths), strict=True):
-            self._store(cache, segment, raw_keys)
-        queries = rotate(self._q_norm(projected[:, :-1]), *angles)
-        return SparseAttention(self._indexer, cache, segments, queries)
+    def project(self, x: Tensor) -> Tensor:
+        """Return each token's raw queries and then its raw key, as [tokens, heads + 1, head_dim]."""
+        return torch.unflatten(self._projection(x), 1, (-1, self.config.head_dim))
 
-    def _store(self, cache: KVCache, segment: Segment, new_keys: Tensor) -> None:
+    def compute_queries(self, projected: Tensor, angles: tuple[Tensor, Tensor]) -> Tensor:
+        return rotate(self.query_norm(projected[:, :-1]), *angles)
+
+    def compute_block_keys(self, raw_keys: Tensor, first_block: int) -> Tensor:
+        """Return the keys [blocks, head_dim] of consecutive blocks, from the raw keys of all their positions."""
+        block_tokens = self.config.block_tokens
+        raw_keys_by_block = torch.unflatten(raw_keys, 0, (-1, block_tokens)).float()
+        means = reduce(torch.add, raw_keys_by_block.unbind(1)) / block_tokens
+        blocks = torch.arange(first_block, first_block + len(means), device=means.device)
+        normed = self.key_norm(means.to(raw_keys.dtype))
+        return rotate(normed[:, None], *self.rope.at(blocks * block_tokens))[:, 0]
+
+
+class BlockSelector(Protocol):
+    """A function that stores the index keys of a pass in one layer, and returns that layer's sparse attention."""
+
+    def __call__(self, indexer: BlockIndexer, projected: Tensor, angles: tuple[Tensor, Tensor]) -> Attention: ...
+
+
+class SegmentSelector(NamedTuple):
+    """The `BlockSelector` of the engine `torch`."""
+
+    cache: KVCache
+    segments: Sequence[Segment]
+
+    def __call__(self, indexer: BlockIndexer, projected: Tensor, angles: tuple[Tensor, Tensor]) -> SparseAttention:
+        lengths = [len(segment.tokens) for segment in self.segments]
+        for segment, raw_keys in zip(self.segments, torch.split(projected[:, -1], lengths), strict=True):
+            self._store(indexer, segment, raw_keys)
+        return SparseAttention(indexer.config, self.cache, self.segments, indexer.compute_queries(projected, angles))
+
+    def _store(self, indexer: BlockIndexer, segment: Segment, new_keys: Tensor) -> None:
         """Store raw keys, and the key of each block that they complete. Keys from rejected drafts are overwritten."""
-        block_tokens = self._indexer.block_tokens
-        raw_keys, block_keys = cache.index_keys(self._layer, segment.slot)
+        block_tokens = indexer.config.block_tokens
+        raw_keys, block_keys = self.cache.index_keys(indexer.layer, segment.slot)
         end = segment.start + len(new_keys)
         raw_keys[segment.start : end] = new_keys
-        completed_blocks = slice(segment.start // block_tokens, end // block_tokens)
-        if completed_blocks.start == completed_blocks.stop:
-            return
-        raw_keys_by_block = torch.unflatten(raw_keys, 0, (-1, block_tokens))[completed_blocks].float()
-        means = reduce(torch.add, raw_keys_by_block.unbind(1)) / block_tokens
-        block_indices = torch.arange(completed_blocks.start, completed_blocks.stop, device=cache.device)
-        normed = self._k_norm(means.to(cache.dtype))
-        block_keys[completed_blocks] = rotate(normed[:, None], *self._rope.at(block_indices * block_tokens))[:, 0]
+        first_block = segment.start // block_tokens
+        end_block = end // block_tokens
+        if first_block < end_block:
+            completed_keys = raw_keys[first_block * block_tokens : end_block * block_tokens]
+            block_keys[first_block:end_block] = indexer.compute_block_keys(completed_keys, first_block)
 
 
 class SparseAttention:
@@ -107,17 +133,23 @@ class SparseAttention:
 
     def _build_mask(self, queries: Tensor, block_keys: Tensor, start: int) -> Tensor:
         """Return what is added to the attention scores of the tokens from `start` on, as [tokens, positions]."""
-        block_tokens = self._indexer.block_tokens
-        end = start + len(queries)
-        positions = torch.arange(end, device=queries.device)
-        is_visible = positions <= positions[start:, None]
-        if (complete_blocks := end // block_tokens) > self._indexer.budget_blocks:
-            is_incomplete = positions[:complete_blocks] >= (positions[start:, None] + 1) // block_tokens
-            scores = _score_blocks(queries, block_keys[:complete_blocks]).masked_fill_(is_incomplete, -torch.inf)
-            is_kept = is_incomplete.scatter(1, best_blocks(scores, self._indexer.budget_blocks), True)
-            is_position_kept = is_kept[..., None].expand(-1, -1, block_tokens).flatten(1)
-            is_visible[:, : complete_blocks * block_tokens] &= is_position_kept
+        is_visible = mark_visible(self._indexer, queries, block_keys, start)
         return torch.zeros_like(is_visible, dtype=self._cache.dtype).masked_fill_(~is_visible, -torch.inf)
+
+
+def mark_visible(indexer: IndexerConfig, queries: Tensor, block_keys: Tensor, start: int) -> Tensor:
+    """Return which positions the tokens from `start` on attend to, as booleans [tokens, positions]."""
+    block_tokens = indexer.block_tokens
+    end = start + len(queries)
+    positions = torch.arange(end, device=queries.device)
+    is_visible = positions <= positions[start:, None]
+    if (complete_blocks := end // block_tokens) > indexer.budget_blocks:
+        is_incomplete = positions[:complete_blocks] >= (positions[start:, None] + 1) // block_tokens
+        scores = _score_blocks(queries, block_keys[:complete_blocks]).masked_fill_(is_incomplete, -torch.inf)
+        is_kept = is_incomplete.scatter(1, best_blocks(scores, indexer.budget_blocks), True)
+        is_position_kept = is_kept[..., None].expand(-1, -1, block_tokens).flatten(1)
+        is_visible[:, : complete_blocks * block_tokens] &= is_position_kept
+    return is_visible
 
 
 def _score_blocks(queries: Tensor, block_keys: Tensor) -> Tensor:

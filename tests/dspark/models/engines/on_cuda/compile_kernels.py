@@ -1,19 +1,33 @@
 """Compiles the kernels for the compute capability on the command line, without a GPU, and checks that each one fits."""
 
 import sys
+from types import SimpleNamespace
 
 import torch
 
 from dspark.drafters.in_round.repetition_kernel import add_bonus
-from dspark.models.config import DeltaNet, MoeConfig
+from dspark.models.config import DeltaNet, IndexerConfig, MoeConfig, NgramConfig
 from dspark.models.engines.on_cuda import trial
-from dspark.models.engines.on_cuda.kernels import attention, delta_net, experts, matmul, norm, rotation
+from dspark.models.engines.on_cuda.kernels import (
+    attention,
+    block_selection,
+    delta_net,
+    experts,
+    matmul,
+    ngram_rows,
+    norm,
+    rotation,
+    sparse_attention,
+    streams,
+)
 from dspark.models.engines.on_cuda.paged_batch import DevicePlan
 from dspark.models.engines.on_torch.coded.experts_on_torch import Gating
 from dspark.models.engines.on_torch.delta_mixer import DeltaWeights
 from dspark.models.engines.on_torch.kept_formats import MatrixFormat
 from dspark.models.engines.on_torch.matrix import Matrix
+from dspark.models.engines.on_torch.operators import Norm
 from dspark.models.engines.on_torch.routed_experts import ExpertProjection, ExpertWeights
+from dspark.models.engines.on_torch.streams import NgramNorms
 from tests.lab.fake_cuda import FakeCuda
 from tests.support.kernel_compilation import compiling_only
 
@@ -66,7 +80,41 @@ def compile_delta_net():
     delta_net.mix(floats(8, config.channels + 96 + 48 * 128), weights, states, rings, integers(9, 7, dtype=torch.int32))
 
 
+def compile_streams():
+    operators = streams.TritonStreamOperators()
+    x = floats(8, 4 * 2560)
+    gain = floats(4, 2560, dtype=torch.float32)
+    normed = operators.norm(x, floats(4, 2560), 1e-6)
+    _, write_gates = operators.activate(floats(8, 324), 320, 4)
+    operators.inject(x, operators.mix(normed, x), write_gates)
+    operators.gate_ngrams(x, x, floats(8, 2560), NgramNorms(gain, gain, gain, 1e-6))
+    config = NgramConfig(layer=1, size=3, heads_per_size=8, head_dim=160, convolution=4, end_id=0, image_id=0)
+    constants = dict.fromkeys(("multipliers", "head_rows", "head_offsets"), integers(16))
+    for rows, code_values in (floats(8, 160), None), (integers(8, 160, dtype=torch.uint8), floats(256)):
+        table = SimpleNamespace(config=config, rows=rows, code_values=code_values, **constants)
+        ngram_rows.gather_rows(integers(8, 3), table)
+
+
+def compile_sparse_attention():
+    """Compile the sizes of Qwen4-35B-A3B, and if thorough, transformers' defaults and the largest heads."""
+    tokens = integers(8)
+    addresses = integers(2, 16, dtype=torch.int32), tokens, tokens
+    scratch = floats(1 << 23, dtype=torch.float32)
+    sizes = (4, 128, 16, 256), (16, 256, 24, 128), (4, 512, 32, 512)
+    for index_heads, index_dim, heads, head_dim in sizes if IS_THOROUGH else sizes[:1]:
+        config = IndexerConfig(index_heads, index_dim, block_tokens=4, budget_tokens=2048)
+        rope = SimpleNamespace(cos=floats(8, 64), sin=floats(8, 64))
+        gain = Norm(floats(index_dim), 1e-6)
+        indexer = SimpleNamespace(config=config, rope=rope, query_norm=gain, key_norm=gain)
+        pages = floats(2, 2, 2, 64, head_dim)
+        queries = block_selection.store_keys(floats(8, index_heads + 1, index_dim), indexer, (pages, pages), addresses)
+        selected = block_selection.select(queries, config, pages, addresses, scratch)
+        sparse_attention.attend(floats(8, heads, head_dim), config, selected, pages, addresses, tokens, 0.1, scratch)
+
+
 def compile_all():
+    compile_streams()
+    compile_sparse_attention()
     compile_products()
     compile_experts()
     compile_delta_net()

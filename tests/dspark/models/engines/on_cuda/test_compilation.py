@@ -18,4 +18,6 @@ def test_every_kernel_compiles_and_fits(arguments, request):
     assert compiled == {
         *("_multiply", "_rms_norm", "_rotate_and_store", "_attend", "_merge_parts", "_add_bonus"),
         *("_route", "_multiply_experts", "_sum_experts", "_convolve", "_keep_inputs", "_run_delta_rule", "_gate_heads"),
+        *("_norm_streams", "_activate_mixer", "_mix_streams", "_inject_output", "_gate_ngrams", "_gather_ngram_rows"),
+        *("_store_index_keys", "_score_blocks", "_select_blocks", "_attend_to_blocks", "_merge_block_parts"),
     }
