@@ -13,11 +13,12 @@ from dspark.errors import UserError
 from dspark.process import http_client
 from dspark.process.output.streams import escape_line
 from dspark.process.output.tables import as_columns
-from dspark_spark.monitoring import pool_view
+from dspark_spark.monitoring import pool_view, speedup_view
 from dspark_spark.monitoring.prefill_progress import PrefillProgress
 
 _LEGENDS = {
-    "speedup": "SPEEDUP is the estimated speed over no drafts in the rounds that a worker has drafted.",
+    "speedup": "SPEEDUP is the estimated speed over no drafts in a worker's recent rounds. A ? marks few rounds.",
+    "average": "AVERAGE is the same for all rounds of its drafter.",
     "gain": "GAIN is the speed with that worker over the speed with the server's local drafter.",
 }
 
@@ -70,8 +71,7 @@ def render(facts: Mapping[str, Any]) -> str:
             lines.append(outage)
         lines.append("the server takes no requests now")
     lines += [legend for title, legend in _LEGENDS.items() if any(worker.figures[title] for worker in workers)]
-    if speedup := pool_view.describe_speedup(facts):
-        lines.append(speedup)
+    lines += speedup_view.describe(facts)
     lines = [escape_line(line) for line in lines]
     if workers:
         lines.insert(0, _tabulate_workers(workers))

@@ -43,7 +43,7 @@ but does not accept this verifier.
 WorkerPlace = Literal["own", "remote"]
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, eq=False)
 class WorkerTotals:
     """The draft token counts of one worker and drafter checkpoint. They survive reconnects."""
 
@@ -65,6 +65,7 @@ class WorkerTotals:
             accepted=self.accepted,
             decode_s=self.decode_time.spent_s,
             decode_without_drafts_s=self.decode_time.without_drafts_s,
+            rounds=self.decode_time.rounds,
         )
 
 
@@ -221,7 +222,7 @@ class WorkerStatus:
     chosen to draft now; an unused one raises no alarm. `note` says why it is unused, or how far a paired machine is
     with loading its drafter.
 
-    `drafted`, `verified` and `accepted` count the tokens of its present `drafter`, and the two decode times are that
+    `drafted`, `verified` and `accepted` count the tokens of its present `drafter`, and the last three fields are that
     drafter's `DecodeTime`. `gain` is its speedup over the local drafter, once that is known precisely. `freed_bytes`
     is the memory of the local drafter that was stopped in its favour.
     """
@@ -245,3 +246,4 @@ class WorkerStatus:
     drafter: str = ""
     decode_s: float = 0.0
     decode_without_drafts_s: float = 0.0
+    rounds: int = 0

@@ -139,11 +139,10 @@ class EngineBridge:
             state = {"worker": "up" if link.up else "down", "worker_reconnects": link.counts.reconnects}
             if link.last_error:
                 state["worker_error"] = link.last_error
-            state["workers"] = [asdict(worker) for worker in link.workers]
             state["alarms"] = self._runner.metrics.alarms.raised
         if (drafter := self._runner.core.drafter) is not None:
             state["tap_layers"] = list(drafter.config.target_layer_ids)
-        state["speed_over_no_drafts"] = self._runner.metrics.decode_time_of_drafters.speedup
+        state |= self._runner.metrics.describe_speedup(None if link is None else link.workers)
         if (outage := self._runner.outage) is not None:
             state["outage"] = outage
         if prefills := self._runner.slow_prefills:

@@ -24,6 +24,7 @@ class LinkReporter:
         self._metrics.worker_reconnects.inc(counts.reconnects - self._reconnects)
         self._metrics.generation_bumps.inc(counts.generation_bumps - self._generation_bumps)
         self._metrics.sent_bytes.inc(counts.sent_bytes - self._sent_bytes)
+        self._metrics.recent.record_sent(counts.sent_bytes - self._sent_bytes, time.monotonic())
         self._reconnects = counts.reconnects
         self._generation_bumps = counts.generation_bumps
         self._sent_bytes = counts.sent_bytes

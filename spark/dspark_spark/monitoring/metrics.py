@@ -9,6 +9,7 @@ The series of every draft position exists from the start, so that a drafter that
 import collections
 import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import asdict
 from typing import NamedTuple, get_args
 
 from msgspec import Struct, field
@@ -27,10 +28,11 @@ from prometheus_client.exposition import CONTENT_TYPE_LATEST
 from dspark.process.health.alarms import Alarms
 from dspark.process.health.process_metrics import ProcessCollector
 from dspark_proto.transports.base import ProxyLostError
-from dspark_spark.drafting.decode_time import NO_DECODE_TIME, DecodeTime
+from dspark_spark.drafting.decode_time import NO_DECODE_TIME, DecodeStep
 from dspark_spark.drafting.leases import WorkerState, WorkerStatus
 from dspark_spark.monitoring.alarm import AlarmRules
 from dspark_spark.monitoring.finish_reasons import FINISH_ABORT, FINISH_ERROR, FINISH_LENGTH, FINISH_STOP
+from dspark_spark.monitoring.recent_decoding import RecentDecoding
 from dspark_spark.monitoring.waiting_requests import WaitingRequests
 
 # A `_created` series beside every counter would double the page and tell when the process started.
@@ -99,7 +101,7 @@ class RoundRecord(Struct):
     prefix_hits: int = 0
     preemptions: int = 0
     lookups: LookupCounts = NO_LOOKUPS
-    decode_time: DecodeTime = NO_DECODE_TIME
+    decode_time: DecodeStep | None = None
 
     def count_requested(self, depth: int, times: int = 1) -> None:
         """Count `times` requests for a proposal of `depth` tokens."""
@@ -186,8 +188,8 @@ class ServerMetrics:
         self.rules = AlarmRules(self.alarms)
         self._prefixes = PrefixCounts()
         self._drafters: set[str] = set()
-        self.decode_time_of_drafters = NO_DECODE_TIME
-        """The decode time since the set of drafters last changed, so that a new drafter's speedup is its own."""
+        self.recent = RecentDecoding()
+        """The last seconds of decoding. It starts anew with other drafters, so that their speedup is their own."""
         self._make_request_series()
         self._make_speculation_series(num_speculative_tokens)
         self._make_link_series()
@@ -209,12 +211,11 @@ class ServerMetrics:
             (self._residual_identity_failures, record.residual_identity_failures),
             (self._audits_passed, record.audits_passed),
             (self._audits_failed, record.audits_failed),
-            (self._decode_s, record.decode_time.spent_s),
-            (self._decode_without_drafts_s, record.decode_time.without_drafts_s),
         ):
             if count:  # incrementing by 0 would take as long as any increment
                 counter.inc(count)
-        self.decode_time_of_drafters = self.decode_time_of_drafters.plus(record.decode_time)
+        if record.decode_time is not None:
+            self.record_decode_step(record.decode_time)
         for position, count in enumerate(record.accepted_per_position):
             self._accepted_per_position.labels(str(position)).inc(count)
         for reason, count in record.discards.items():
@@ -230,6 +231,11 @@ class ServerMetrics:
         # The alarms are about the drafter: accepted lookup drafts must not hide a broken one.
         proposals = record.verified_drafts - lookups.proposals
         self.rules.record_step(proposals, first_accepted - lookups.first_accepted, record.target_only, time.monotonic())
+
+    def record_decode_step(self, step: DecodeStep) -> None:
+        self._decode_s.inc(step.time.spent_s)
+        self._decode_without_drafts_s.inc(step.time.without_drafts_s)
+        self.recent.record(step, time.monotonic())
 
     def record_stages(self, stage_seconds: Mapping[str, float]) -> None:
         for stage, seconds in stage_seconds.items():
@@ -263,7 +269,7 @@ class ServerMetrics:
         drafters = {worker.drafter for worker in workers if worker.drafter}
         if drafters and drafters != self._drafters:
             self._drafters = drafters
-            self.decode_time_of_drafters = NO_DECODE_TIME
+            self.recent = RecentDecoding()
 
     # The endpoint's side.
 
@@ -294,6 +300,18 @@ class ServerMetrics:
             "prefix_cache_hit_rate": round(_value(self._prefix_hits) / max(1, _value(self._prefix_queries)), 2),
             "prefill_s_per_token": float(f"{prefill_s_per_token:.1g}"),
         }
+
+    def describe_speedup(self, workers: Sequence[WorkerStatus] | None) -> dict[str, object]:
+        """Return the fields of /ready on the recent speedup, and `workers` with their parts of it."""
+        summary, by_worker = self.recent.summarize()
+        facts = summary.as_facts()
+        if workers is not None:
+            times = [by_worker.get((worker.address, worker.drafter), NO_DECODE_TIME) for worker in workers]
+            facts["workers"] = [
+                asdict(worker) | {"recent_speedup": recent.speedup, "recent_rounds": recent.rounds}
+                for worker, recent in zip(workers, times, strict=True)
+            ]
+        return facts
 
     def collect(self) -> Iterable[Metric]:
         """Return all series, for another server's registry."""

@@ -16,6 +16,7 @@ from msgspec import Struct
 
 from dspark.process.output.streams import escape_line
 from dspark_spark.drafting.decode_time import DecodeTime
+from dspark_spark.monitoring import speedup_view
 
 _DOWN_STATE_PHRASES = {
     "connecting": "is down",
@@ -52,9 +53,8 @@ class StageView(Struct, frozen=True):
 
 
 def describe_speedup(facts: Mapping[str, Any]) -> str:
-    """Return the line on the server's speedup from speculation, or "" while that is not known."""
-    speedup = facts.get("speed_over_no_drafts")
-    return "" if speedup is None else f"speed over no drafts: {speedup:.2f}x (an estimate, for decoding)"
+    """Return the text on the server's speedup from speculation, or "" while that is not known."""
+    return "; ".join(speedup_view.describe(facts))
 
 
 def stage_views(facts: Mapping[str, Any]) -> list[StageView]:
@@ -79,6 +79,10 @@ def worker_views(facts: Mapping[str, Any]) -> list[WorkerView]:
         worker["address"]: _make_worker_view(escape_line(names.get(worker["address"], worker["address"])), worker)
         for worker in workers
     }
+    # Drafters are compared over hours. Elsewhere such an average would only distract from the present.
+    if len({worker.get("drafter") for worker in workers} - {None, ""}) > 1:
+        for worker in workers:
+            by_address[worker["address"]].figures["average"] = _format_average(worker)
     for rank in facts.get("compute", ()):
         by_address[rank["name"]] = _add_rank(by_address.get(rank["name"]), rank)
     return list(by_address.values())
@@ -133,18 +137,23 @@ def _format_round_trip(milliseconds: float) -> str:
     return f"{milliseconds:.1f} ms" if milliseconds >= 1 else f"{milliseconds:.2f} ms"
 
 
+def _format_average(worker: Mapping[str, Any]) -> str:
+    total = DecodeTime(worker["decode_s"], worker["decode_without_drafts_s"], worker.get("rounds", 0))
+    return speedup_view.format_speedup(total.speedup, total.rounds)
+
+
 def _format_figures(worker: Mapping[str, Any]) -> dict[str, str]:
     slots, round_trip_ms, gain, freed_bytes = map(worker.get, ("slots", "round_trip_ms", "gain", "freed_bytes"))
     verified = worker.get("verified")
     accepted = worker.get("accepted", 0)
     acceptance = f"{accepted:,} of {verified:,} ({accepted / verified:.0%})" if verified else ""
     share, decode_gain, prefill_gain, turn_gain = map(worker.get, ("share", "decode_gain", "prefill_gain", "turn_gain"))
-    speedup = DecodeTime(worker.get("decode_s", 0.0), worker.get("decode_without_drafts_s", 0.0)).speedup
     return {
         "requests": f"{worker['leases']} of {slots}" if slots else "",
         "round trip": "" if round_trip_ms is None else _format_round_trip(round_trip_ms),
         "accepted": acceptance,
-        "speedup": "" if speedup is None else f"{speedup:.2f}x",
+        "speedup": speedup_view.format_speedup(worker.get("recent_speedup"), worker.get("recent_rounds", 0)),
+        "average": "",
         "gain": "" if gain is None else f"{gain:.2f}x",
         "share": "" if share is None else f"{share:.0%}",
         "decode": "" if decode_gain is None else f"{decode_gain:.2f}x",

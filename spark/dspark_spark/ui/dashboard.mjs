@@ -5,7 +5,8 @@ import { $, download, element, fill } from "./dom.mjs";
 
 const TOOLTIPS = {
   accepted: "Its accepted draft tokens, of those that the model has verified of this drafter",
-  speedup: "The estimated speed over no drafts, in the rounds that it has drafted",
+  speedup: "The estimated speed over no drafts, in its recent rounds. A ? marks few rounds",
+  average: "The same for all rounds of its drafter",
   drafter: "Its drafter's folder, and the end of that drafter's name in the handshake",
   gain: "Its speedup over the local drafter",
   share: "The part of the model that it computes",

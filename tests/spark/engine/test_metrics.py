@@ -176,7 +176,8 @@ def test_version_names_every_worker() -> None:
     engine.metrics.alarms.set("pool_degraded", "why")
     unknown = {"wire_version": None, "slots": None, "epoch": None, "place": "remote", "is_used": True, "note": None}
     unknown |= {"round_trip_ms": None, "drafted": 0, "verified": 0, "accepted": 0, "gain": None, "freed_bytes": None}
-    unknown |= {"drafter": "", "decode_s": 0, "decode_without_drafts_s": 0}
+    unknown |= {"drafter": "", "decode_s": 0, "decode_without_drafts_s": 0, "rounds": 0}
+    unknown |= {"recent_speedup": None, "recent_rounds": 0}
     engine.link.trouble = "--workers-file x: line 2"
     facts = EngineBridge(engine, "target", {"dtype": "fp32"}).describe()  # type: ignore[arg-type]
     idle = {"running": 0, "waiting": 0, "kv_cache_usage": 0.0, "prefix_cache_hit_rate": 0.0}

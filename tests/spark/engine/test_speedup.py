@@ -6,7 +6,7 @@ from dataclasses import asdict
 import pytest
 
 from dspark.app.diagnostics import pool_table
-from dspark_spark.drafting.decode_time import DecodeTime
+from dspark_spark.drafting.decode_time import DecodeStep, DecodeTime
 from dspark_spark.drafting.drafter_label import label_drafter
 from dspark_spark.drafting.leases import WorkerStatus
 from dspark_spark.engine.pacing.depth import DepthPlanner
@@ -61,8 +61,21 @@ def test_the_estimate_is_the_time_of_plain_steps(parts, monkeypatch, slowdown, r
 def test_steps_without_drafts_count_as_neither_gain_nor_loss(parts, monkeypatch):
     rig = build_timed_rig(parts, monkeypatch)
     rig.finish(rig.ask(PROMPT, max_tokens=41, speculate=False))
-    assert rig.engine.metrics.decode_time_of_drafters.speedup == 1
+    assert rig.engine.metrics.describe_speedup(None)["speed_over_no_drafts"] == 1
     assert rig.link.workers[0].decode_s == 0
+
+
+@pytest.mark.parametrize(("reported_s", "cause"), [(0.0, "link"), (0.9, "worker")])
+def test_a_long_wait_is_blamed_on_whoever_took_it(parts, monkeypatch, reported_s, cause):
+    monkeypatch.setitem(globals(), "DRAFTING_S", 1.0)
+    rig = build_timed_rig(parts, monkeypatch)
+    reader = rig.engine.core.contexts.client.reader
+    read = reader.read
+    reader.read = lambda *arguments: replace(read(*arguments), drafter_s=reported_s)
+    rig.finish(rig.ask(PROMPT, max_tokens=21))
+    facts = rig.engine.metrics.describe_speedup(rig.link.workers)
+    assert facts["recent_decoding"]["loss_cause"] == cause
+    assert 0 < facts["workers"][0]["recent_speedup"] < 0.2
 
 
 def test_a_new_drafter_at_an_old_address_starts_from_zero(parts):
@@ -95,22 +108,23 @@ def test_the_shown_speedup_starts_anew_with_other_drafters_and_the_counters_go_o
     metrics = ServerMetrics(1)
     old = WorkerStatus("a", "up", 0, None, drafter="old")
     metrics.set_pool([old])
-    metrics.record_round(RoundRecord(decode_time=DecodeTime(2.0, 3.0)))
+    metrics.record_round(RoundRecord(decode_time=DecodeStep(DecodeTime(2.0, 3.0, 1))))
     for workers in ([], [old], [old, replace(old, address="b")]):
         metrics.set_pool(workers)
-        assert metrics.decode_time_of_drafters.speedup == 1.5
+        assert metrics.describe_speedup(None)["speed_over_no_drafts"] == 1.5
     metrics.set_pool([replace(old, drafter="new")])
-    assert metrics.decode_time_of_drafters.speedup is None
+    assert metrics.describe_speedup(None)["speed_over_no_drafts"] is None
     assert b"dspark:decode_without_drafts_seconds_total 3.0" in metrics.render()
 
 
 def test_status_shows_the_estimate_with_each_pool_and_drafter():
     worker = WorkerStatus("tcp://a:1", "up", 0, None, drafter="v2@abc", decode_s=2.0, decode_without_drafts_s=3.0)
-    facts = {"workers": [asdict(worker) | {"pool": "canary"}], "speed_over_no_drafts": 1.25}
-    titles, row, _, total = pool_table.render(facts).splitlines()
+    canary = asdict(worker) | {"pool": "canary", "rounds": 500, "recent_speedup": 0.8, "recent_rounds": 20}
+    titles, row, _ = pool_table.render({"workers": [canary]}).splitlines()
     assert titles.split() == ["WORKER", "STATE", "SPEEDUP", "POOL", "DRAFTER"]
-    assert row.split() == ["tcp://a:1", "up", "1.50x", "canary", "v2@abc"]
-    assert total == "speed over no drafts: 1.25x (an estimate, for decoding)"
+    assert row.split() == ["tcp://a:1", "up", "0.80x?", "canary", "v2@abc"]
+    titles, row, *_ = pool_table.render({"workers": [canary, canary | {"address": "b", "drafter": "v1"}]}).splitlines()
+    assert dict(zip(titles.split(), row.split(), strict=True))["AVERAGE"] == "1.50x"
 
 
 @pytest.mark.parametrize(

@@ -19,7 +19,7 @@ REMIND_S = 300
 """The time after which an unchanged connection error is logged again."""
 EXPLANATION_BY_LOSS_CAUSE = {
     "send_failed": "the connection is closed or full",
-    "silent": "it missed three heartbeats, so it is stopped or cut off",
+    "silent": "it missed three heartbeats, so it is stopped or cut off, or its link is too narrow for the queued data",
     "step_deadline": "a round outlived its deadline",
     "peer_error": "it ended the connection, as after a restart",
     "slot_busy": "it holds a slot that was given back",
@@ -87,7 +87,8 @@ class LinkLog:
 
     def late(self, deadline_ms: int) -> None:
         """Log that a round has missed its deadline."""
-        text = f"is late: no drafts within {deadline_ms} ms; if it is only slow, raise --draft-deadline-ms"
+        remedy = "check the link's bandwidth; if the worker is only slow, raise --draft-deadline-ms"
+        text = f"is late: no drafts within {deadline_ms} ms; {remedy}"
         self._log(logging.WARNING, "late", "deadline", text)
 
     def step_failed(self, cause: str) -> None:

@@ -421,14 +421,14 @@ class DepthPlanner:
         stats.account.record_gain(earned_steps - spent_steps)
 
         if stats.account.is_paused:
-            draft_s = stats.draft_times.line().median_s
             logger.info(
-                "speculation is paused for %d request(s), since too few drafts are accepted to pay for them: "
-                "a step takes %.1f ms without drafts, and %.1f ms with one draft each, of which %.1f ms are drafting",
+                "speculation is paused for %d request(s), since drafts cost more time than they save (`dspark status` "
+                "says why): a step takes %.1f ms without drafts, and the last round took %.1f ms, of which %.1f ms "
+                "were the wait for drafts",
                 self._decoding_count,
                 1e3 * no_drafts_s,
-                1e3 * (seconds(2 * self._decoding_count) + draft_s),
-                1e3 * draft_s,
+                1e3 * (target_s + timing.draft_s),
+                1e3 * timing.draft_s,
             )
 
     @property
