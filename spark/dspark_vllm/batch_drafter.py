@@ -21,6 +21,7 @@ from contextlib import contextmanager
 from typing import Any
 
 from dspark_spark.drafting.client import Ask, DraftClient
+from dspark_spark.drafting.decode_time import DraftWait
 from dspark_spark.drafting.leases import DraftLease, WorkerStatus
 from dspark_spark.drafting.reply_reader import RoundProposals
 from dspark_spark.monitoring.link_reporter import LinkReporter
@@ -29,6 +30,7 @@ from dspark_vllm.confidences import confidences_for_vllm
 from dspark_vllm.images import apply_images
 from dspark_vllm.load import LoadPause
 from dspark_vllm.requests import PrefixOwners, TrackedRequest, VllmStepResults, new_request
+from dspark_vllm.step_timer import StepTimer
 
 logger = logging.getLogger(__name__)
 
@@ -63,6 +65,7 @@ class BatchDrafter:
         on_availability: Callable[[bool], None] = lambda up: None,
     ) -> None:
         self.failures = 0
+        self.timer = StepTimer(metrics)
         self._client = client
         self._metrics = metrics
         self._running = running
@@ -149,6 +152,8 @@ class BatchDrafter:
             if pending.asked:
                 link_s = max(0.0, time.perf_counter() - sent_s - replies.drafter_s)
                 self._metrics.record_stages({"send": sent_s - started_s, "drafter": replies.drafter_s, "link": link_s})
+                is_answered = len(replies.proposals) == len(pending.asked)
+                self.timer.count_wait(DraftWait.of(replies.drafter_s, link_s, is_answered=is_answered))
             if prefill_chunks or pending.reasons:
                 tally.target_only.update(pending.reasons.values())
                 self._send_after_round(prefill_chunks, pending.reasons)

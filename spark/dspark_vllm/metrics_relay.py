@@ -24,6 +24,7 @@ from prometheus_client.registry import Collector
 from dspark.errors import UserError
 from dspark.process.health import monitoring_port
 from dspark_spark.drafting.kept_contexts import KeptContexts
+from dspark_spark.monitoring import recent_series
 from dspark_spark.monitoring.metrics import ServerMetrics
 from dspark_vllm import PUBLIC_METRICS_VARIABLE, key_guard
 from dspark_vllm.options import PluginOptions
@@ -35,6 +36,7 @@ DIRECTORY = "DSPARK_VLLM_METRICS"
 SCRAPE_TIMEOUT_S = 2.0
 _DRAFTING_PREFIXES = (
     "spec_decode",
+    "decode",
     "proposal",
     "target_only",
     "draft",
@@ -67,7 +69,8 @@ class DraftingSeries(Collector):
             for metric in self._metrics.collect()
             if metric.name.removeprefix("dspark:").startswith(_DRAFTING_PREFIXES)
         ]
-        for family in (*drafting_families, *self._collect_tap_series()):
+        summary, _ = self._metrics.recent.summarize()
+        for family in (*drafting_families, *self._collect_tap_series(), *recent_series.to_series(summary)):
             family.samples = [
                 sample._replace(labels={**sample.labels, "engine": str(self.engine)}) for sample in family.samples
             ]

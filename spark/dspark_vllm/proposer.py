@@ -71,7 +71,7 @@ class Proposer:
         self._download = StepDownload(device, draft_window, adaptive=adaptive, unified_memory=unified_memory)
         self._deferred: _DeferredChunks | None = None
         self._drafted_slots: set[int] = set()  # the last step's slots, if the host waited for that step
-        self._returned_s = 0.0  # when `propose` last returned drafts
+        self._returned_s = 0.0  # when `propose` last returned
         self.confidences = torch.zeros(slots, depth, dtype=torch.float32, device=device) if adaptive else None
         filler_words = [0] * (1 + support) + [_FLOAT_ONE_BITS] * support  # each entry repeats token 0 at probability 1
         if adaptive:
@@ -88,15 +88,20 @@ class Proposer:
     def add(self, slot: int, data: Any) -> None:
         """Start drafting for a new or resumed request in `slot`. `data` is vLLM's `NewRequestData`."""
         if self.drafter is not None:
+            started_s = time.perf_counter()
             self._catch_up_if_affected(self.drafter, {slot})
             self._drafted_slots.discard(slot)
             self.drafter.add(slot, data)
+            self.drafter.timer.forget(slot)
+            self.drafter.timer.count_blocked(time.perf_counter() - started_s)
 
     def finish(self, ids: Collection[str]) -> None:
         """Release the requests with these ids, after processing any work that was deferred for them."""
         if self.drafter is not None:
+            started_s = time.perf_counter()
             self._catch_up_if_affected(self.drafter, self.drafter.slots_of(ids))
             self.drafter.finish(ids)
+            self.drafter.timer.count_blocked(time.perf_counter() - started_s)
 
     def dummy_run(self, taps: Sequence[Tensor]) -> None:
         """Allocate a step's memory during the dummy run, by whose peak vLLM sizes its KV cache."""
@@ -124,6 +129,8 @@ class Proposer:
         download = self._download
         depth = self._depth if depth is None else depth
         has_drafted = False
+        tokens = request_count  # a step for which the host does not wait has verified no drafts, as a rule
+        blocked_since_s = None
         if drafter is not None:
             try:
                 self._record_host_time(drafter, batch)
@@ -131,19 +138,25 @@ class Proposer:
                 if not drafter.update_pause(request_count):
                     download.start(batch, taps, sampled, rejected, last_sampled)
                     if not download.copies or (depth and drafter.up and not _has_only_chunks(batch)):
-                        self._draft(drafter, batch, depth)
+                        step_results = download.finish()
+                        blocked_since_s = time.perf_counter()
+                        tokens = sum(step_results.sampled)
+                        self._draft(drafter, batch, step_results, depth)
                         has_drafted = True
             except Exception:
                 drafter.failed()
-        if not depth:  # all ranks know the depth, and vLLM reads neither these drafts nor their q
-            return self.fillers(request_count)
-        drafts = self._broadcast_drafts(batch, temperature, has_drafted)
-        self._returned_s = time.perf_counter()
+        # All ranks know the depth. At 0, vLLM reads neither the drafts nor their q.
+        drafts = self._broadcast_drafts(batch, temperature, has_drafted) if depth else self.fillers(request_count)
+        if drafter is not None:
+            self._returned_s = time.perf_counter()
+            if blocked_since_s is not None:
+                drafter.timer.count_blocked(self._returned_s - blocked_since_s)
+            slots = batch.idx_mapping_np.tolist()
+            drafter.timer.end_step(self._returned_s, slots, None if batch.has_prefill else tokens)
         return drafts
 
-    def _draft(self, drafter: BatchDrafter, batch: Any, depth: int) -> None:
-        """Wait for the step, and write its drafts into the outgoing message."""
-        step_results = self._download.finish()
+    def _draft(self, drafter: BatchDrafter, batch: Any, step_results: VllmStepResults, depth: int) -> None:
+        """Get the drafts that follow a step, and write them into the outgoing message."""
         chunk_slots = _deferrable_chunks(batch, step_results) if self._download.copies else set()
         if chunk_slots:
             self._deferred = _DeferredChunks(step_results, set(step_results.slots) - chunk_slots, chunk_slots)
