@@ -16,6 +16,8 @@ from msgspec import Struct
 
 HEADER = "x-dspark-model-identity"
 """The header of each successful POST that names the model which has answered."""
+FIRST_WEIGHTS_FACT = "first_weights_digest"
+"""The fact with the digest of the weights that a server has started with, if a trainer can replace them."""
 _PART_IN_TEXT = re.compile(r"(\w+)=(\w+)")
 
 
@@ -78,6 +80,17 @@ class ModelIdentity(Struct, frozen=True):
 
     @classmethod
     def from_facts(cls, facts: Mapping[str, object]) -> ModelIdentity:
+        """Return the identity of the files that a server has started with, by which replicas are compared.
+
+        A trainer's checkpoint does not count, since a replica that restarts gets it only after it has joined.
+        """
+        identity = cls.answering(facts)
+        first_weights_digest = facts.get(FIRST_WEIGHTS_FACT)
+        return identity.replacing({WEIGHTS: str(first_weights_digest)}) if first_weights_digest else identity
+
+    @classmethod
+    def answering(cls, facts: Mapping[str, object]) -> ModelIdentity:
+        """Return the identity of the model that a server with these facts answers from now."""
         return cls({part.name: str(digest) for part in PARTS if (digest := facts.get(part.fact))})
 
     @classmethod

@@ -16,6 +16,7 @@ import queue
 import subprocess
 import sys
 import threading
+import time
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
@@ -33,6 +34,7 @@ MAX_BYTES_IN_FLIGHT = 64 << 20
 """The limit on the total size of submitted bodies. The engine keeps a request's images until it has answered."""
 STOP_TIMEOUT_S = 30.0
 _USER_ERROR_STATUS = 2
+_REPEAT_INTERVAL_S = 0.01
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,6 +87,9 @@ class EngineClient:
         self._is_closed = False
         self._request_ids = itertools.count()
         self._batch_lock = threading.Lock()
+        self._running_batch: object | None = None
+        self._call_replies: dict[int, queue.SimpleQueue[dict[str, Any]]] = {}
+        """The place for the reply to each request of `call`, by its id."""
         self._outgoing: queue.SimpleQueue[str | None] = queue.SimpleQueue()  # None ends the writing thread
         self._incoming: queue.SimpleQueue[dict[str, Any]] = queue.SimpleQueue()
         encoded_options = encode({**options, "parent_pid": self._owner_pid})
@@ -114,25 +119,23 @@ class EngineClient:
         An exception cancels the running requests. The replies that have arrived by then are still delivered, and a
         delivery that the exception has interrupted is repeated.
         """
-        if os.getpid() != self._owner_pid:
-            raise RuntimeError("an LLM works only in the process that created it")
+        self._require_owner()
         in_flight: dict[int, InFlight] = {}
         undelivered: deque[dict[str, Any]] = deque()
 
         def deliver(message: Mapping[str, Any]) -> None:
             if message.get("id") in in_flight:
-                body = json.loads(message["body"])
-                reply = InProcessReply(message["status"], body, message["ignored"], message.get("identity", ""))
-                on_reply(in_flight[message["id"]].key, reply)
+                on_reply(in_flight[message["id"]].key, _read_reply(message))
                 del in_flight[message["id"]]
 
         def deliver_next() -> None:
-            undelivered.append(self._receive())
+            undelivered.append(self._receive(self._incoming))
             deliver(undelivered[0])
             undelivered.popleft()
 
         with self._batch_lock:
             try:
+                self._running_batch = object()
                 for key, request in requests:
                     while in_flight and not has_room(in_flight, request):
                         deliver_next()
@@ -148,14 +151,35 @@ class EngineClient:
                     with suppress(Exception):  # the first error is the one to report
                         deliver(message)
                 raise
+            finally:
+                self._running_batch = None
 
-    def get(self, path: str) -> dict[str, Any]:
-        replies: list[InProcessReply] = []
-        self.exchange([(0, InProcessRequest(path))], lambda _, reply: replies.append(reply))
-        (reply,) = replies
+    def call(self, path: str, body: Mapping[str, object] | None = None) -> dict[str, Any]:
+        """Return the answer to a POST, or without a `body` to a GET, even while another thread runs a batch."""
+        self._require_owner()
+        request_id = next(self._request_ids)
+        request = InProcessRequest(path, "" if body is None else encode(body))
+        replies = self._call_replies[request_id] = queue.SimpleQueue()
+        try:
+            self._outgoing.put(encode({"id": request_id, **asdict(request)}))
+            reply = _read_reply(self._receive(replies))
+        finally:
+            del self._call_replies[request_id]
         if reply.status != HTTPStatus.OK:
             raise reply.to_exception(path)
         return dict(reply.body)
+
+    def call_between_batches(self, path: str, body: Mapping[str, object]) -> dict[str, Any]:
+        """Wait for any batch of another thread to end, and `call` before the next begins."""
+        with self._batch_lock:
+            return self.call(path, body)
+
+    def call_until_batch_ends(self, path: str, body: Mapping[str, object]) -> None:
+        """Repeat a `call` while the current batch runs, since that submits more requests whenever some end."""
+        batch = self._running_batch
+        while batch is not None and batch is self._running_batch:
+            self.call(path, body)
+            time.sleep(_REPEAT_INTERVAL_S)
 
     def close(self) -> None:
         """End the engine's process, with its workers and ranks, and wait for that."""
@@ -167,14 +191,18 @@ class EngineClient:
         finally:
             self._outgoing.put(None)
 
-    def _receive(self) -> dict[str, Any]:
-        """Return the engine's next message, or raise the reason why it has ended."""
+    def _require_owner(self) -> None:
+        if os.getpid() != self._owner_pid:
+            raise RuntimeError("an LLM works only in the process that created it")
+
+    def _receive(self, messages: queue.SimpleQueue[dict[str, Any]]) -> dict[str, Any]:
+        """Return the next of the engine's `messages`, or raise the reason why it has ended."""
         while not self._is_closed:
             try:
-                return self._incoming.get(timeout=SIGNAL_POLL_INTERVAL_S)
+                return messages.get(timeout=SIGNAL_POLL_INTERVAL_S)
             except queue.Empty:
                 pass  # `suppress` is Python code, so a Ctrl-C inside it would show `Empty` in its traceback
-            if self._child.has_ended and self._incoming.empty():
+            if self._child.has_ended and messages.empty():
                 self.close()
                 raise self._explain_exit()
         raise RuntimeError("this LLM is closed: create another one")
@@ -194,13 +222,20 @@ class EngineClient:
                 pipe.flush()
 
     def _receive_reply(self, line: str) -> None:
-        with suppress(ValueError):  # a line that is not JSON: from `sitecustomize`, or cut off by a kill
-            self._incoming.put(json.loads(line))
+        with suppress(ValueError, AttributeError):  # no JSON object: from `sitecustomize`, or cut off by a kill
+            message = json.loads(line)
+            self._call_replies.get(message.get("id"), self._incoming).put(message)
 
     def _relay_log(self, line: str) -> None:
         """Copy the log through `sys.stderr`, because a notebook does not show what a child process writes."""
         if not self._quiet:
             print(f"{line}\n", end="", file=sys.stderr, flush=True)
+
+
+def _read_reply(message: Mapping[str, Any]) -> InProcessReply:
+    return InProcessReply(
+        message["status"], json.loads(message["body"]), message["ignored"], message.get("identity", "")
+    )
 
 
 def has_room(in_flight: Mapping[int, InFlight], request: InProcessRequest) -> bool:

@@ -174,11 +174,12 @@ async def _call_app(app: ASGIApp, request: Mapping[str, Any]) -> dict[str, objec
 
     body = request["body"].encode()
     headers = [(b"host", b"localhost"), (b"content-type", b"application/json"), (b"content-length", b"%d" % len(body))]
+    path, _, query = request["path"].partition("?")
     scope = {
         "type": "http",
         "method": "POST" if body else "GET",
-        "path": request["path"],
-        "query_string": b"",
+        "path": path,
+        "query_string": query.encode(),
         "headers": headers,
         VALIDATE_ONLY: request["validate_only"],
     }

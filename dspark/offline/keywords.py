@@ -6,7 +6,17 @@ from typing import Any
 
 from dspark.app.options import aliases, ignored_options
 
-_SERVER_OPTIONS = ("host", "port", "api_key", "api_key_file", "no_api_key", "allowed_host", "allowed_origins", "detach")
+_SERVER_OPTIONS = (
+    "host",
+    "port",
+    "api_key",
+    "api_key_file",
+    "no_api_key",
+    "allowed_host",
+    "allowed_origins",
+    "detach",
+    "weights_key_file",
+)
 _PAIRING_OPTIONS = ("invite", "join_listen", "lenders", "compute")
 
 

@@ -6,7 +6,8 @@ import random
 import weakref
 from collections.abc import Iterable, Mapping, Sequence
 from numbers import Integral
-from typing import Any, Self
+from typing import Any, Literal, Self
+from urllib.parse import urlencode
 
 from dspark.models.files.lora_advice import MERGE_FIRST
 from dspark.offline.batch import OfflineBatch, OfflineRow
@@ -48,10 +49,11 @@ class LLM:
         has_template_text = _is_jinja(options.get("chat_template"))  # the option of `serve` takes only a file
         self._chat_template: str | None = options.pop("chat_template") if has_template_text else None
         self._engine = EngineClient(to_engine_options({"model": model, **options}), quiet=quiet)
+        self._is_trained = options.get("weights_dir") is not None
         self._finalizer = weakref.finalize(self, self._engine.close)
         try:
             self._engine.wait_ready()
-            card = self._engine.get("/v1/models")["data"][0]
+            card = self._engine.call("/v1/models")["data"][0]
             if is_embedding_card(card):
                 raise ValueError(
                     f"{card['id']} is an embedding model or a reranker, which generates no text: "
@@ -130,11 +132,60 @@ class LLM:
 
     def get_default_sampling_params(self) -> SamplingParams:
         """Return the values that a request gets for the parameters that it leaves out."""
-        defaults = self._engine.get("/props")["default_generation_settings"]["params"]
+        defaults = self._engine.call("/props")["default_generation_settings"]["params"]
         max_tokens = defaults.pop("n_predict")  # that route has llama.cpp's names
         defaults["max_tokens"] = max_tokens if max_tokens > 0 else "auto"
         defaults["repetition_penalty"] = defaults.pop("repeat_penalty")
         return SamplingParams(**defaults)
+
+    def reload_weights(self, weights_path: str | os.PathLike[str]) -> dict[str, str]:
+        """Load the checkpoint in a folder within `weights_dir`, at which a relative path starts.
+
+        Return its `weights_digest`, `model_identity` and `system_fingerprint`. A batch of another thread first ends
+        with the old weights. For a bad checkpoint this raises ValueError, and the old weights stay.
+        """
+        return self.collective_rpc("reload_weights", kwargs={"weights_path": weights_path})[0]
+
+    def collective_rpc(
+        self,
+        method: str,
+        timeout: float | None = None,
+        args: Sequence[object] = (),
+        kwargs: Mapping[str, object] | None = None,
+    ) -> list[dict[str, str]]:
+        """Call `reload_weights` as a program for vLLM does. There is no other `method`."""
+        self._require_weights_dir()
+        body = {"method": method, "timeout": timeout, "args": args, "kwargs": kwargs or {}}
+        return list(self._engine.call_between_batches("/collective_rpc", body)["results"])
+
+    def pause_generation(self, *, mode: Literal["abort", "wait"] = "abort", clear_cache: bool = True) -> None:
+        """Abort another thread's batch or wait for it, and make later batches raise until `resume_generation`."""
+        self._require_weights_dir()
+        if mode == "abort":
+            self.abort_requests()
+        self._engine.call_between_batches(f"/pause?{urlencode({'mode': mode, 'clear_cache': bool(clear_cache)})}", {})
+
+    def resume_generation(self) -> None:
+        """End a pause."""
+        self._require_weights_dir()
+        self._engine.call("/resume", {})
+
+    def is_paused(self) -> bool:
+        return self._is_trained and bool(self._engine.call("/is_paused")["is_paused"])
+
+    def abort_requests(self) -> None:
+        """End another thread's batch. Its unfinished outputs have their tokens so far, and `finish_reason` "abort"."""
+        self._require_weights_dir()
+        self._engine.call_until_batch_ends("/abort_requests", {})
+
+    def reset_prefix_cache(self, reset_running_requests: bool = False) -> bool:
+        """Clear the prefix cache in memory, and return whether that was done. New weights clear it by themselves.
+
+        Another thread's batch prevents it, unless `reset_running_requests` lets its requests compute their text again.
+        """
+        self._require_weights_dir()
+        path = f"/reset_prefix_cache?reset_running_requests={bool(reset_running_requests)}"
+        return bool(self._engine.call(path, {})["success"])
 
     def close(self) -> None:
         """Unload the model, and wait until its processes have ended."""
@@ -145,6 +196,10 @@ class LLM:
 
     def __exit__(self, *exception: object) -> None:
         self.close()
+
+    def _require_weights_dir(self) -> None:
+        if not self._is_trained:
+            raise ValueError("a trainer's calls need the folder of its checkpoints: give the LLM a `weights_dir`")
 
     def _make_rows(self, prompts: Sequence[object], params: Params, *, is_chat: bool) -> list[OfflineRow]:
         rows = []

@@ -50,6 +50,8 @@ class RequestOutput:
     """The counts of drafted and accepted tokens, as in the HTTP API."""
     error: str | None = None
     """The reason why there are no outputs. It is set only with `raise_errors=False`, or in an exception's results."""
+    system_fingerprint: str = ""
+    """The name of the weights and the settings that have answered, as in the HTTP API."""
 
     @property
     def finished(self) -> bool:
@@ -82,6 +84,7 @@ def read_answer(answer: Mapping[str, Any], prompt: str | None, top_count: int) -
         prompt_logprobs=prompt_logprobs,
         num_cached_tokens=answer["usage"]["prompt_tokens_details"]["cached_tokens"],
         speculation=answer.get("speculation") or {},
+        system_fingerprint=answer["system_fingerprint"],
     )
 
 

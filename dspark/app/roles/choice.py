@@ -6,6 +6,7 @@ from copy import replace
 from dspark.app.roles import public, single
 from dspark.app.roles.request import ServeRequest
 from dspark.app.serving import default_pair, groups
+from dspark.errors import UserError
 from dspark.process.children import link
 from dspark.process.memory import host_memory
 
@@ -17,6 +18,8 @@ def run(request: ServeRequest) -> None:
     imports slow the start.
     """
     options = request.options
+    if options.http.weights_dir and (request.model_sections is not None or options.gateway_model is not None):
+        raise UserError("--weights-dir needs a server of one model: start another server for the model that is trained")
     if options.detach and options.background_folder is None:
         from dspark.app.roles import background
 

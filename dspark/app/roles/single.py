@@ -32,6 +32,7 @@ from dspark.app.serving.local_worker import QUICKEST_SCHEME
 from dspark.app.serving.model_setup import ResolvedModel
 from dspark.app.serving.placement import RankPlacement
 from dspark.app.serving.verifier_setup import VerifierRunner
+from dspark.errors import UserError
 from dspark.models.config import EmbeddingModelError
 from dspark.models.engines.engine import AUTO, CUDA
 from dspark.models.files import kept_files
@@ -191,6 +192,7 @@ class ServerStartup:
             "--invite": joining.invite,
             "--lenders": joining.lenders,
             f"--compute {joining.compute}": joining.compute not in (ComputeMode.AUTO, ComputeMode.OFF),
+            "--weights-dir": self.endpoint.http.weights_dir,
             "workers": self.verifier_options.has_user_workers,
         }
         first_unsupported = next((name for name, is_given in unsupported_options.items() if is_given), None)
@@ -235,6 +237,11 @@ def _listen_for_paired_machines(request: ServeRequest, resources: ExitStack) -> 
         return None
     from dspark.app.pairing import paired_machines
 
+    if request.options.http.weights_dir is not None:  # paired machines cannot read that folder, so they only draft
+        if joining.lenders or joining.compute not in (ComputeMode.AUTO, ComputeMode.OFF):
+            option = "--lenders" if joining.lenders else f"--compute {joining.compute}"
+            raise UserError(f"--weights-dir does not go with {option}: leave one out, or split the model with --nnodes")
+        joining = replace(joining, compute=ComputeMode.OFF)
     return resources.enter_context(paired_machines.listen(joining))
 
 
@@ -272,6 +279,7 @@ def run_verifier(
 ) -> None:
     """Load the target and serve it until a signal: over RPC servers, as rank 0 of a group, with a guest, or alone."""
     model = verifier.model
+    verifier.accept_weights(endpoint)
     if verifier.options.has_user_workers and model.pair.speculative.is_prompt_lookup:
         console.say("warning: prompt lookup needs no drafter, so the workers are not asked")
     model_setup.announce_loading(model)

@@ -23,7 +23,7 @@ from msgspec import Struct
 from dspark import __version__
 from dspark.app import console, interrupts
 from dspark.app.console import say
-from dspark.app.serving import access, ports
+from dspark.app.serving import access, ports, trainer_access
 from dspark.errors import HungError, UserError, describe_error
 from dspark.models.identity import DEFAULTS, PARTS, TEMPLATE, TOKENIZER, ModelIdentity
 from dspark.process.access import certificates
@@ -42,9 +42,11 @@ from dspark_proto.transports.endpoint import is_local
 from dspark_proto.transports.text_file import TextFileError, decode
 
 if TYPE_CHECKING:
+    from starlette.applications import Starlette
     from starlette.types import ASGIApp
 
     from dspark.models.files.gguf_container import GgufContainer
+    from dspark.models.text.tokenizer import ChatTokenizer
     from dspark.targets.outline import SourceOutline
     from dspark_proto.transports import TlsFiles
     from dspark_spark.build import LoadedVerifier
@@ -87,6 +89,8 @@ class BoundEndpoint(Struct, frozen=True):
     serves_embeddings: bool = False
     on_drain: Callable[[], None] = lambda: None
     """Tells the engine that the drain has begun."""
+    extend_app: Callable[[Starlette, EndpointSettings], None] = lambda app, settings: None
+    """Adds to each application of a language model, as the routes of --weights-dir do."""
 
     def duplicate(self, on_signal: Callable[[], None]) -> BoundEndpoint:
         """Return an endpoint on duplicates of the sockets, so that the port stays bound when its server closes them."""
@@ -117,6 +121,7 @@ def open_endpoint(http: HttpOptions, transport: Transport | None = None) -> Boun
         read_api_keys(http.api_key_file)
     for key in http.api_key or ():
         check_api_key(key)
+    trainer_access.check_options(http, has_port=transport is None)
     origin_pattern(http.allowed_origins or ())  # raises for a malformed origin
     check_template_variables(http.default_chat_template_kwargs)
     template = "" if http.chat_template_file is None else read_chat_template(http.chat_template_file)
@@ -305,14 +310,14 @@ def endpoint_settings(
         if engine_facts != hashed_facts:  # every chunk of a stream asks
             hashed_facts = dict(engine_facts)
             settings_digest = digest_settings({**_select_deciding_facts(hashed_facts), **default_facts})
-            digest = fingerprint(__version__, ModelIdentity.from_facts(hashed_facts), settings_digest)
+            digest = fingerprint(__version__, ModelIdentity.answering(hashed_facts), settings_digest)
         return digest
 
     return EndpointSettings(
         http=http,
         version=__version__,
         system_fingerprint=get_fingerprint,
-        identify_model=lambda: ModelIdentity.from_facts(engine_facts),
+        identify_model=lambda: ModelIdentity.answering(engine_facts),
         identity_options=_list_identity_options(http),
         defaults=defaults,
         model_aliases=tuple(http.served_model_name or ())[1:],
@@ -377,7 +382,13 @@ def serve_endpoint(
     facts = ChainMap(spark.group_facts, spark.facts)  # a live view: both change on a reload
     bridge = EngineBridge(spark.engine, name, facts)
     endpoint = replace(endpoint, on_drain=bridge.begin_drain)
-    app = build_app(bridge, spark.tokenizer, spark.metrics, settings, spark.image_encoder)
+
+    def make_app(tokenizer: ChatTokenizer) -> Starlette:
+        app = build_app(bridge, tokenizer, spark.metrics, settings, spark.image_encoder)
+        endpoint.extend_app(app, settings)
+        return app
+
+    app = make_app(spark.tokenizer)
     for warning in app.state.warnings:
         say(f"warning: {warning}")
     app.router.routes += ui.routes(
@@ -399,9 +410,7 @@ def serve_endpoint(
             say(f"serving without a worker until there is one: {reason}")
         with certificates.watch_expiry(tls, spark.metrics.alarms), garbage.freeze_existing_objects():
             if endpoint.transport:
-                app.state.with_chat_template = lambda template: build_app(
-                    bridge, spark.tokenizer.with_template(template), spark.metrics, settings, spark.image_encoder
-                )
+                app.state.with_chat_template = lambda template: make_app(spark.tokenizer.with_template(template))
                 say(*endpoint.last_lines())
                 endpoint.transport(app, bridge.is_alive, endpoint.begin_drain)
             else:

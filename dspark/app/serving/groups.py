@@ -174,6 +174,8 @@ def follow_verifier(place: RankPlacement, options: ModelOptions, link: LinkOptio
     engine = model_setup.open_engine(options, place)
     with verifier_process(place, options, engine, link).joined() as group:
         if place.is_pipeline:
-            follower.follow(group, cast("PackedEngine", engine), local_size=place.local_size)
+            follower.follow(group, cast("PackedEngine", engine), local_size=place.local_size, reloads_weights=True)
         else:
-            group_target.follow(group, engine.source.config, place.options.tp_sampler, engine.load)
+            group_target.follow(
+                group, engine.source.config, place.options.tp_sampler, engine.load, reloading_engine=engine
+            )

@@ -140,6 +140,8 @@ class SplitServer:
                     raise
             finally:
                 self._spark = None
+                if self._verifier.weight_updates is not None:
+                    self._verifier.weight_updates.detach()
             garbage.collect_all()
             self._source.release()
             system.trim_heap()  # a model that loads again would not fit into the holes of glibc's heap
@@ -215,7 +217,10 @@ class SplitServer:
             core.cache_limits = placement.limits or core.cache_limits
             if core.rounds.choice:
                 core.rounds.choice.change_target()  # another drafter may be the best one for passes of another length
-            return spark.load_target(placement.group, layers=placement.stage_layers)
+            target = spark.load_target(placement.group, layers=placement.stage_layers)
+            if self._verifier.weight_updates is not None:
+                self._verifier.weight_updates.restore(target)
+            return target
 
         return self._load(load)
 

@@ -37,6 +37,7 @@ from dspark.startup.settings import (
 from dspark.startup.settings.verifier import VerifierOptions
 
 if TYPE_CHECKING:
+    from dspark.app.serving.weight_updates import WeightUpdates
     from dspark.parallel.group import RankGroup
     from dspark.startup.cache_limits import CacheLimits
     from dspark.startup.pair import ModelPair
@@ -69,6 +70,8 @@ class VerifierRunner:
         self._late_drafter = late_drafter
         self.options = options
         self.has_served = False
+        self.weight_updates: WeightUpdates | None = None
+        """What gives the target a trainer's checkpoints, with --weights-dir."""
         self._sampling_defaults = sampling_defaults
         self._local_workers = LocalWorkers(list(local_workers)) if local_workers else None
         self._starting_workers = list(local_workers)
@@ -78,6 +81,14 @@ class VerifierRunner:
     def drafts_locally(self) -> bool:
         """Whether this machine has worker processes that can draft."""
         return self._local_workers is not None
+
+    def accept_weights(self, endpoint: endpoints.BoundEndpoint) -> None:
+        """Let a trainer replace the target's weights, if the endpoint has --weights-dir. Raises UserError."""
+        if (folder := endpoint.http.weights_dir) is not None:
+            from dspark.app.serving.weight_updates import WeightUpdates
+
+            key_file = None if endpoint.transport else endpoint.http.weights_key_file
+            self.weight_updates = WeightUpdates(folder, key_file, self.model.pair.engine)
 
     @parent_link.loading()
     def load(
@@ -111,6 +122,8 @@ class VerifierRunner:
             prefix_files.are_weights_intact = weights_watch.are_loaded_weights_intact
         if group is None:
             self._restore_profile(spark)
+        if self.weight_updates is not None:
+            self.weight_updates.attach(spark, on_new_weights=weights_watch.stop)
         spark.engine.profiles_while_idle = not self.options.single_answer
         if self._late_drafter:
             self._late_drafter.load_once_decoding(spark.engine, START_TIMEOUT_S)
@@ -158,6 +171,8 @@ class VerifierRunner:
         self.has_served = True
         if self._late_drafter or (self._local_workers and not self._local_workers.is_ready):
             endpoint = replace(endpoint, waits_for_worker=False)
+        if self.weight_updates is not None:
+            endpoint = replace(endpoint, extend_app=self.weight_updates.extend_app)
         endpoints.serve_endpoint(spark, endpoint, self._sampling_defaults, self.options.security.tls)
 
 
@@ -174,6 +189,11 @@ class _WeightsWatch:
         self._is_overwritten = False
         self._check_at_s = -math.inf
         self._background_check: threading.Thread | None = None
+
+    def stop(self) -> None:
+        """Watch no longer, because the target has got other weights, and has copied them whole."""
+        self._reads_files = False
+        self._check_at_s = math.inf
 
     def poll(self) -> None:
         """Check the files if that is due. The engine calls this in each step."""

@@ -33,22 +33,22 @@ class NoKeyError(UserError):
     """The file can be read, and has no key."""
 
 
-def read_api_keys(path: Path) -> tuple[str, ...]:
+def read_api_keys(path: Path, option: str = _OPTION) -> tuple[str, ...]:
     """Return the keys or hashes in a server's file. A `#` at a line's start or after white space begins a comment.
 
     Raises UserError for any flaw, also when there is no key: an endpoint that was meant to be guarded must not start
     open.
     """
-    return tuple(_read_keys(path, partial(_select_safe_keys, path)))
+    return tuple(_read_keys(path, partial(_select_safe_keys, path), option))
 
 
-def _read_keys[Key](path: Path, select: access_file.KeySelector[Key]) -> list[Key]:
+def _read_keys[Key](path: Path, select: access_file.KeySelector[Key], option: str = _OPTION) -> list[Key]:
     try:
         return access_file.read_keys(path, select)
     except access_file.NoKeyError as error:
-        raise NoKeyError(f"{_OPTION} {error}, or leave the option out") from None
+        raise NoKeyError(f"{option} {error}, or leave the option out") from None
     except access_file.AccessFileError as error:
-        raise UserError(f"{_OPTION} {error}") from None
+        raise UserError(f"{option} {error}") from None
 
 
 def _select_keys(lines: list[SettingsLine]) -> tuple[list[str], list[str]]:

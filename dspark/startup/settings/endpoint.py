@@ -44,6 +44,16 @@ class HttpOptions:
         bool,
         Option("--no-api-key", help="Generate no API key, so that whoever reaches --host may use the server."),
     ] = False
+    weights_dir: Annotated[
+        Path | None,
+        Option(
+            help="Let a trainer load the checkpoints in this folder into the running server, pause it, and abort its "
+            "requests. It needs --weights-key-file."
+        ),
+    ] = None
+    weights_key_file: Annotated[
+        Path | None, Option(help="A file like --api-key-file, with the trainer's keys for the routes of --weights-dir.")
+    ] = None
     allowed_host: Annotated[
         list[str] | None,
         Option(help="Answer only requests for this host name, such as '*.example.org'; repeat it for more."),

@@ -101,6 +101,11 @@ class KeptContexts:
 
     # The taps of cached prefixes
 
+    def renew_scopes(self) -> None:
+        """Keep workers from reusing what they have computed from earlier taps. No request may be running."""
+        if self._make_scope:
+            self._make_scope = Scopes()
+
     def count_cached_tokens(self, tokens: Sequence[int], salt: Hashable = None, prompt_length: int = 0) -> int:
         """Return how many of the first `tokens` a prefix cache hit can cover without missing a needed tap.
 

@@ -325,6 +325,13 @@ class Engine:
         self.disk_tier = None
         del self.model, self.cache, self._transfers
 
+    def replace_disk_tier(self, disk_tier: DiskTier) -> None:
+        """Use another disk tier from now on. No request may be running."""
+        self.disk_tier = disk_tier
+        self._transfers = TransferScheduler(
+            self.cache.transfers, disk_tier, self.settings.transfer_time_share, self.scheduler.ready
+        )
+
     def run_stage(self, events: Iterable[Event], now_ns: int) -> StageOutput:
         """Queue the events, and run the next stage. The time until the next call is attributed to this stage."""
         self.stopwatch.advance(now_ns / NS_PER_S)
@@ -642,12 +649,16 @@ class Engine:
         self._finish(outcome.sequence, Delta(finish_reason=FINISH_ERROR, error=str(error), refused=refused))
 
     def _cancel(self, request_id: str, end: Delta) -> None:
-        """End a running or waiting request. Its KV entries are valid, so they stay cached."""
+        """End a running or waiting request. Its KV entries are valid, so they stay cached.
+
+        Its last delta has the text that was held back, which a client may still want as a partial answer.
+        """
         if request_id in self.scheduler.running:
-            self._finish(self.scheduler.running[request_id][0], end, is_kv_valid=True)
+            sequence, _ = self.scheduler.running[request_id]
+            self._finish(sequence, replace(end, text=sequence.text.flush()), is_kv_valid=True)
         elif (waiting := self.scheduler.withdraw(request_id)) is not None:
             sequence, sink = waiting
-            self._output.outbox.append((sink, replace(end, stats=sequence.stats())))
+            self._output.outbox.append((sink, replace(end, text=sequence.text.flush(), stats=sequence.stats())))
 
     def _finish(self, sequence: Sequence, end: Delta, *, is_kv_valid: bool = False) -> None:
         """Free everything that the request holds, and tell its client.

@@ -185,7 +185,9 @@ class EngineRunner:
             self._watchdog.expected_s += expected_s
             return function(self.core.model)
 
-        return self._tasks.submit(call)
+        future = self._tasks.submit(call)
+        self._inbox.wake()
+        return future
 
     def submit(self, request: GenerateRequest, sink: Sink) -> None:
         """Queue a request; `sink` is called from the engine thread. Raises EngineUnavailableError."""

@@ -52,6 +52,7 @@ from dspark_spark.http.settings import EndpointSettings
 from dspark_spark.http.shutdown import interrupt_at_shutdown
 from dspark_spark.http.stream import EventStream, ReplyFormat, failed_stream, frames
 from dspark_spark.http.tool_share import ToolShareWarning
+from dspark_spark.http.trainer.gate import find_gated_answer
 from dspark_spark.monitoring.metrics import ServerMetrics
 from dspark_spark.requests import preparation
 from dspark_spark.requests.errors import ApiError, ContextOverflowError, bad_request, json_response
@@ -65,6 +66,8 @@ from dspark_spark.requests.tokenizer import ServingTokenizer
 
 COMPLETION_DEFAULT_TOKENS = 16
 """OpenAI's default `max_tokens` for /v1/completions."""
+_PATHS_WITH_FINISH_REASONS = ("/v1/chat/completions", "/v1/completions")
+"""The routes that can mark an answer as aborted. On the others, a partial answer would look complete."""
 
 
 def _ignore_truncation_side(job: ChatJob, fields: GenerationFields) -> ChatJob:
@@ -215,11 +218,12 @@ class CompletionRoutes(Struct, frozen=True):
         if journal := find_journal(request.scope):
             origin = journal.begin(origin)
             chat_template.fixed_time.set(origin.local_time)  # a context variable, so it affects only this request
+        gated_answer = find_gated_answer(request.scope)
         return ReplyHead(
             id=origin.id,
             created=origin.created,
             model=origin.model,
-            get_fingerprint=self.settings.current_fingerprint,
+            get_fingerprint=gated_answer.get_fingerprint if gated_answer else self.settings.current_fingerprint,
             depth=self.depth,
             logprob_formatter=LogprobFormatter(self.tokenizer, bool(fields.return_tokens_as_token_ids)),
         )
@@ -255,6 +259,8 @@ class CompletionRoutes(Struct, frozen=True):
         if is_validate_only(request):
             return json_response({}, headers=headers)
         self._charge_budget(request, fields, requests)
+        if gated_answer := find_gated_answer(request.scope):
+            await gated_answer.enter()
         journal = find_journal(request.scope)
         if fields.stream and journal is not None and journal.is_resumed:
             return await self._resume(request, requests, job, reply)
@@ -296,6 +302,9 @@ class CompletionRoutes(Struct, frozen=True):
             budget_share,
         )
         interrupt_at_shutdown(request.scope, generation)
+        if gated_answer := find_gated_answer(request.scope):
+            has_finish_reasons = request.scope["path"] in _PATHS_WITH_FINISH_REASONS
+            gated_answer.watch(generation, is_last=True, keeps_partial_answer=has_finish_reasons)
         return generation
 
     async def _stream(

@@ -12,7 +12,7 @@ Invariants:
 import asyncio
 import logging
 import time
-from collections.abc import AsyncGenerator, AsyncIterator, Collection, Iterator, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection, Iterator, Sequence
 from copy import replace
 from itertools import chain
 from typing import cast
@@ -141,6 +141,10 @@ class Generation:
         self.queue_state = QueueState.RUNNING
         """Whether the request is still queued. It stays RUNNING without `watches_queue`, and once any choice has run.
         """
+        self.on_computed: Callable[[], None] = lambda: None
+        """Called once the engine has no choice left, although their deltas may not have been read yet."""
+        self._is_aborted = False
+        self._keeps_partial_answer = False
         self._has_left_queue = False
         self._engine = engine
         self._metrics = metrics
@@ -152,6 +156,7 @@ class Generation:
         # None in place of a delta only wakes `next`, after a change of `queue_state`.
         self._arrivals: asyncio.Queue[tuple[ChoiceState, Delta | Exception | None]] = asyncio.Queue()
         self._readers: list[asyncio.Task[None]] = []
+        self._busy_reader_count = 0
 
     def start(self, *, watches_queue: bool = False) -> None:
         """Submit the choices to the engine. With `watches_queue`, `next` returns None when `queue_state` changes."""
@@ -160,6 +165,7 @@ class Generation:
         later_choices = iter(unfinished[choices_at_once:])
         for first_choice in unfinished[:choices_at_once]:
             self._readers.append(asyncio.create_task(self._run_choices(first_choice, later_choices, watches_queue)))
+        self._busy_reader_count = len(self._readers)
 
     @property
     def finished(self) -> bool:
@@ -183,7 +189,9 @@ class Generation:
             raise ContextOverflowError(*item.overflow, cause=item.error)
         if item.finish_reason == FINISH_ERROR:
             raise bad_request(item.error or "", None) if item.refused else engine_error(item.error)
-        if item.finish_reason == FINISH_ABORT:
+        if item.finish_reason == FINISH_ABORT and not self._keeps_partial_answer:
+            if self._is_aborted:  # not a 503, after which a router would run the request again
+                raise ApiError(409, "the trainer has aborted this request", code="request_aborted")
             raise unavailable("the server ended this request", "request_aborted", self._retry_after_s)
         if item.progress is None:  # a report of the prefill's progress has no output
             choice.add(item)
@@ -203,6 +211,17 @@ class Generation:
     def interrupt(self) -> None:
         """Make `next` raise the error of a server that shuts down, after the deltas that have already arrived."""
         self._arrivals.put_nowait((self.choices[0], explain_shutdown(self._retry_after_s)))
+
+    def abort(self, cancel_choice: Callable[[str], None], *, keeps_partial_answer: bool) -> None:
+        """End all choices now. `cancel_choice` makes the engine end the choice with a request id, if it has that.
+
+        With `keeps_partial_answer`, each choice ends with its output so far and FINISH_ABORT. Otherwise `next` raises.
+        """
+        if not self._is_aborted:
+            self._is_aborted = True
+            self._keeps_partial_answer = keeps_partial_answer
+            for choice in self.choices:
+                cancel_choice(choice.request.request_id)
 
     async def aclose(self) -> None:
         """Record the token counts, cancel the unfinished choices, and wait until the engine has been told."""
@@ -229,6 +248,9 @@ class Generation:
     ) -> None:
         """Run `first_choice`, then further choices from the iterator `later_choices`, which all reader tasks share."""
         for choice in chain([first_choice], later_choices):
+            if self._is_aborted:
+                self._arrivals.put_nowait((choice, Delta(finish_reason=FINISH_ABORT)))
+                continue
             request = choice.request
             if watches_queue:
                 request = replace(request, on_queue_state=self._set_queue_state)
@@ -242,7 +264,10 @@ class Generation:
                     self._arrivals.put_nowait((choice, delta))
             except Exception as error:
                 self._arrivals.put_nowait((choice, error))
-                return
+                break
+        self._busy_reader_count -= 1
+        if not self._busy_reader_count:
+            self.on_computed()
 
     def _as_api_error(self, error: Exception) -> ApiError:
         if isinstance(error, ApiError):

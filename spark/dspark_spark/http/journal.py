@@ -127,11 +127,14 @@ def digest_job(facts: Mapping[str, object], requests: Sequence[GenerateRequest],
 class ResumeJournal:
     """The journal of a request from the router. Unless `is_resumed`, the answer is new, and the journal still empty.
 
-    `identity` is this replica's. With `is_check`, the router only asks whether the request is valid.
+    `identify_model` returns this replica's identity, which may change before the request runs.
+    With `is_check`, the router only asks whether the request is valid.
     """
 
-    def __init__(self, is_resumed: bool, identity: ModelIdentity | None = None, *, is_check: bool = False) -> None:
-        self._identity = identity or ModelIdentity()
+    def __init__(
+        self, is_resumed: bool, identify_model: Callable[[], ModelIdentity] = ModelIdentity, *, is_check: bool = False
+    ) -> None:
+        self._identify_model = identify_model
         self.is_resumed = is_resumed
         self.is_check = is_check
         self.shortened_choices: set[int] = set()
@@ -153,10 +156,11 @@ class ResumeJournal:
     def check_job(self, digest: str) -> None:
         """Record a new answer's job digest and model. Raise ApiError if those of a resumed answer differ."""
         assert self.origin is not None
+        identity = self._identify_model()
         if not self.is_resumed:
             self.origin.digest = digest
-            self.origin.model_identity = str(self._identity)
-        elif difference := describe_difference(ModelIdentity.parse(self.origin.model_identity), self._identity):
+            self.origin.model_identity = str(identity)
+        elif difference := describe_difference(ModelIdentity.parse(self.origin.model_identity), identity):
             raise _not_resumable(f"the replicas have different {difference}")
         elif self.origin.digest != digest:
             raise _not_resumable("this replica has another engine, other number formats, or other options")
@@ -236,9 +240,7 @@ class JournalIntake:
         headers = dict(scope.get("headers", ()))
         if hmac.compare_digest(headers.get(router_protocol.SECRET_HEADER, b""), self._secret):
             is_resumed = router_protocol.JOURNAL_BYTES_HEADER in headers
-            journal = ResumeJournal(
-                is_resumed, self._identify_model(), is_check=router_protocol.CHECK_HEADER in headers
-            )
+            journal = ResumeJournal(is_resumed, self._identify_model, is_check=router_protocol.CHECK_HEADER in headers)
             scope[_SCOPE_KEY] = journal
             if journal.is_resumed:
                 body_bytes = _find_body_bytes(headers)

@@ -35,6 +35,7 @@ from dspark_spark.http.generation import ChoiceState, Generation
 from dspark_spark.http.middleware import access_record, cache_scope
 from dspark_spark.http.settings import EndpointSettings
 from dspark_spark.http.shutdown import interrupt_at_shutdown
+from dspark_spark.http.trainer.gate import find_gated_answer
 from dspark_spark.monitoring.metrics import ServerMetrics
 from dspark_spark.requests import preparation
 from dspark_spark.requests.errors import ApiError, bad_request
@@ -199,6 +200,9 @@ class LabelReader:
     async def _generate(self, request: Request, requests: Sequence[GenerateRequest]) -> list[ChoiceState]:
         generation = Generation(self.engine, self.metrics, requests, self.settings.retry_after_s, record={})
         interrupt_at_shutdown(request.scope, generation)
+        if gated_answer := find_gated_answer(request.scope):
+            await gated_answer.enter()
+            gated_answer.watch(generation, is_last=False, keeps_partial_answer=False)
         generation.start()
         try:
             while not generation.finished:

@@ -3,6 +3,7 @@
 from starlette.requests import Request
 from starlette.responses import Response
 
+from dspark_spark.http.trainer.paths import TRAINER_PATHS
 from dspark_spark.requests.errors import ApiError, clip
 
 OLLAMA_PREFIX = "/api/"
@@ -21,6 +22,8 @@ async def answer_missing_route(request: Request, error: Exception | None = None)
         advice = f"this server has OpenAI's API, and not Ollama's; give an OpenAI client {_find_origin(request)}/v1"
         if counterpart := _OLLAMA_COUNTERPARTS.get(path.removeprefix(OLLAMA_PREFIX)):
             advice += f", where this route is {counterpart}"
+    elif path in TRAINER_PATHS:
+        advice = "a trainer's routes exist only on a language model's server with --weights-dir"
     else:
         offered = [route.path for route in request.app.routes if route.include_in_schema and "POST" in route.methods]
         advice = f"this server has POST {', '.join(offered)}; GET /v1/models lists its models, and /docs all its routes"

@@ -6,6 +6,7 @@ chunk that has all deltas at once, so a stream adds up to the same answer.
 """
 
 import hashlib
+import math
 from abc import ABC, abstractmethod
 from collections import defaultdict
 from collections.abc import Callable, Sequence
@@ -171,7 +172,9 @@ def _select_best_choices(choices: Sequence[ChoiceState], n: int, best_of: int) -
         return choices
 
     def negative_mean_logprob(choice: ChoiceState) -> float:
-        return -sum(entry.logprob for entry in choice.logprobs) / max(1, len(choice.logprobs))
+        if not choice.logprobs:  # it was aborted before its first token
+            return math.inf
+        return -sum(entry.logprob for entry in choice.logprobs) / len(choice.logprobs)
 
     groups = (choices[start : start + best_of] for start in range(0, len(choices), best_of))
     return [choice for group in groups for choice in sorted(group, key=negative_mean_logprob)[:n]]
@@ -288,7 +291,9 @@ class TextReply(ChoicesReply):
             echoed_pieces = self._echoed_bytes(state.request.prompt_ids)
             text = b"".join(echoed_pieces).decode("utf-8", "replace") + text
             ids = state.request.prompt_ids + ids
-            entries = (None, *delta.prompt_logprobs, *entries)
+            # A choice that was aborted before its first token has no logprobs of its prompt.
+            prompt_entries = delta.prompt_logprobs or (None,) * (len(state.request.prompt_ids) - 1)
+            entries = (None, *prompt_entries, *entries)
         choice = chunks.TextChoice(index=state.index, text=text, finish_reason=delta.finish_reason)
         if top_count is not None:
             pieces = echoed_pieces + [

@@ -15,13 +15,15 @@ from msgspec.msgpack import Decoder
 
 from dspark.models.config import DecoderConfig
 from dspark.models.description import ModelDescription
+from dspark.models.engines.engine import ModelEngine
 from dspark.models.engines.shares import RankShare
 from dspark.models.saved import Saved
 from dspark.models.segments import ForwardResult, Logits, SavingTarget, Segment, Target
 from dspark.parallel.group import RankGroup
 from dspark.sampling.row import Int64s
 from dspark.sampling.target_shards import ShardError, VocabularyShards
-from dspark_spark.ranks import plans, stored_shares
+from dspark.targets.checkpoints import Checkpoint, CheckpointError
+from dspark_spark.ranks import plans, reloading, stored_shares
 from dspark_spark.ranks.cache_leader import CacheHandle, CacheLeader
 from dspark_spark.ranks.judging import GroupLogits
 from dspark_spark.ranks.plan_checks import PlanChecker, PlanError
@@ -39,19 +41,30 @@ def lead(group: RankGroup, config: DecoderConfig, sampler: str, load: Loader, po
     return target
 
 
-def follow(group: RankGroup, config: DecoderConfig, sampler: str, load: Loader, max_bytes: float = math.inf) -> None:
+def follow(
+    group: RankGroup,
+    config: DecoderConfig,
+    sampler: str,
+    load: Loader,
+    max_bytes: float = math.inf,
+    reloading_engine: ModelEngine | None = None,
+) -> None:
     """Load the target on a rank other than 0, and run rank 0's plans until it stops. Raises GroupBrokenError.
 
-    `max_bytes` limits the memory that rank 0 may take here besides the weights.
+    `max_bytes` limits the memory that rank 0 may take here besides the weights. Only with the `reloading_engine`,
+    which is the one behind `load`, may rank 0 name a checkpoint on this machine for new weights.
     """
     with group.following(), end_group_on_invalid_data(group):
         load_plan = next(group.plans(Decoder(plans.Load)), None)
         if load_plan is None:
             return
-        rank, _ = _load(group, config, sampler, load, load_plan.max_positions)
+        rank, _, load_share = _load(group, config, sampler, load, load_plan.max_positions)
         checker = PlanChecker(rank.model.description, config.vocab_size, max_bytes)
         for plan in group.plans(Decoder(plans.Plan)):
             checker.admit(plan)
+            if isinstance(plan, plans.ReloadWeights):
+                reloading.reload_on_rank(group, plan, reloading_engine, rank.model, load_share)
+                continue
             try:
                 _run_plan(rank, plan)
             except ShardError:
@@ -75,18 +88,22 @@ def _run_plan(rank: TensorParallelRank, plan: plans.Plan) -> None:
         case plans.GatherExchangeTimes():
             rank.gather_exchange_times()
         case _:
-            rank.change_cache(plan)
+            rank.change_cache(cast(plans.CachePlan, plan))
 
 
 def _load(
     group: RankGroup, config: DecoderConfig, sampler: str, load: Loader, positions: int
-) -> tuple[TensorParallelRank, ModelDescription]:
-    """Load this rank's share and wait for the others. Return the rank, and the description of the whole group."""
+) -> tuple[TensorParallelRank, ModelDescription, reloading.PartLoader]:
+    """Load this rank's share, and wait for the others.
+
+    Return the rank, the description of the whole group, and the function that loads the same share of a checkpoint.
+    """
     share = RankShare.of(config, group, whole_head=sampler != VOCABULARY, compact=group.compact, weights=group.weights)
     model = load(positions, share)
     group.start()
     description = _describe_group(group, config, share, model.description)
-    return TensorParallelRank(group, model, VocabularyShards(tuple(share.vocab_bounds)), sampler), description
+    rank = TensorParallelRank(group, model, VocabularyShards(tuple(share.vocab_bounds)), sampler)
+    return rank, description, lambda engine: engine.load(positions, share)
 
 
 def _describe_group(
@@ -119,9 +136,20 @@ def _describe_group(
 class GroupTarget(CacheLeader):
     """The `Target` that rank 0's engine uses. Every method raises GroupBrokenError once a rank has failed."""
 
-    def __init__(self, rank: TensorParallelRank, description: ModelDescription) -> None:
+    def __init__(
+        self, rank: TensorParallelRank, description: ModelDescription, load_share: reloading.PartLoader
+    ) -> None:
         super().__init__(rank.group, rank, description)
         self._rank = rank
+        self._load_share = load_share
+
+    def reload_weights(self, checkpoint: Checkpoint) -> None:
+        """Give all ranks the checkpoint's weights, or else none of them. Raises CheckpointError."""
+        plan = plans.ReloadWeights(str(checkpoint.folder), checkpoint.weights_digest)
+        with self._rank.leading(plan):
+            refusal = reloading.reload_on_rank(self._group, plan, checkpoint.engine, self._rank.model, self._load_share)
+        if refusal:
+            raise CheckpointError(refusal)
 
     def report_waits(self, on_wait: Callable[[], None]) -> None:
         """Call `on_wait` whenever an exchange between ranks advances, since its total time has no limit."""

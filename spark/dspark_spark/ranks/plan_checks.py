@@ -67,7 +67,7 @@ class PlanChecker:
                 transient_bytes = max(map(sum, sizes), default=0)
             case plans.Collect(name):
                 _require(name in self._saved_bytes, "an unknown prefix")
-            case plans.GatherExchangeTimes():
+            case plans.GatherExchangeTimes() | plans.ReloadWeights():
                 pass
             case _:
                 self._admit_cache_change(plan)

@@ -16,6 +16,8 @@ from dspark.sampling.target_shards import Query
 MAX_SLOTS = 1 << 16
 MAX_SAVED_ARRAYS = 8
 """The most arrays that one rank may have in a piece of saved data."""
+MAX_REFUSAL_BYTES = 512
+"""The limit on the text in which a rank says why it cannot load a checkpoint."""
 
 Count = Annotated[int, Meta(ge=0)]
 Length = Annotated[int, Meta(ge=1, lt=1 << 31)]
@@ -143,5 +145,12 @@ class GatherExchangeTimes(_Plan):
     """Each rank reports how long it has spent exchanging data with the other ranks."""
 
 
+class ReloadWeights(_Plan):
+    """Each rank reads its share of the checkpoint in `folder`. If all can, they compute with it from now on."""
+
+    folder: str
+    weights_digest: str
+
+
 CachePlan = NewCache | CopyRows | FreeSlot | SaveRows | RestoreRows | SaveState | RestoreState
-Plan = CachePlan | Collect | Distribute | Forward | Answer | Fetch | GatherExchangeTimes
+Plan = CachePlan | Collect | Distribute | Forward | Answer | Fetch | GatherExchangeTimes | ReloadWeights

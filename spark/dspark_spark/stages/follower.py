@@ -21,7 +21,8 @@ from dspark.native import step_library
 from dspark.parallel.group import RankGroup
 from dspark.parallel.message_link import MessageLink
 from dspark.process.memory import garbage, host_memory
-from dspark_spark.ranks import plans
+from dspark.targets.checkpoints import Commit
+from dspark_spark.ranks import plans, reloading
 from dspark_spark.ranks.named_caches import NamedCaches
 from dspark_spark.ranks.plan_checks import PlanChecker, PlanError
 from dspark_spark.ranks.rank import end_group_on_invalid_data
@@ -45,15 +46,17 @@ def follow(
     local_size: int = 1,
     max_bytes: float = math.inf,
     fetched_layers: range | None = None,
+    reloads_weights: bool = False,
 ) -> None:
     """Run a pipeline stage until the host stops. Raises GroupBrokenError.
 
     `local_size` counts the ranks on this machine. `max_bytes` limits the memory that the host may take here besides
-    the weights. If this machine has downloaded only some layers, `fetched_layers` names them.
+    the weights. If this machine has downloaded only some layers, `fetched_layers` names them. Only with
+    `reloads_weights` may the host name a checkpoint on this machine for new weights.
     """
     with group.following(), end_group_on_invalid_data(group):
         inbox = _Inbox(group)
-        follower = StageFollower(group, engine, local_size, max_bytes, fetched_layers)
+        follower = StageFollower(group, engine, local_size, max_bytes, fetched_layers, reloads_weights)
         for request in inbox.read():
             reply = follower.handle(request)
             # A recurrent state that the host restores from disk comes in one message, and may have most of a GiB.
@@ -115,7 +118,9 @@ class StageFollower(Struct):
     local_size: int
     max_bytes: float
     fetched_layers: range | None = None
+    reloads_weights: bool = False
     _loaded: _LoadedStage | None = None
+    _commit_staged_weights: Commit | None = None
     _has_started: bool = False
 
     @property
@@ -133,6 +138,19 @@ class StageFollower(Struct):
         if self._loaded is None:
             raise PlanError("rank 0 has sent work before any layers")
         if isinstance(request, messages.Start):
+            self._start()
+            return None
+        if isinstance(request, plans.ReloadWeights):
+            self.group.heartbeats.expect_within(self.group.load_silence_s)
+            engine = self.engine if self.reloads_weights else None
+            self._commit_staged_weights, refusal = reloading.try_staging(
+                request, engine, self._loaded.model, self._loaded.load_layers
+            )
+            return messages.Staged(refusal)
+        if isinstance(request, messages.EndReload):
+            if request.commits and self._commit_staged_weights is not None:
+                self._commit_staged_weights()
+            self._commit_staged_weights = None
             self._start()
             return None
         try:
@@ -172,6 +190,7 @@ class _LoadedStage(NamedCaches):
     def __init__(self, engine: PackedEngine, positions: int, layers: range, max_bytes: float) -> None:
         self._stage = engine.load_stage(positions, layers)
         super().__init__(self._stage)
+        self.load_layers = reloading.make_stage_loader(positions, layers)
         self._checker = PlanChecker(self._stage.description, engine.description.vocab_size, max_bytes)
 
     def run(

@@ -11,7 +11,7 @@ from msgspec import Meta, Struct
 
 from dspark.models.segments import EMBEDDING_TAP, FINAL_NORM
 from dspark_spark.ranks import plans
-from dspark_spark.ranks.plans import MAX_SAVED_ARRAYS, Count, Length
+from dspark_spark.ranks.plans import MAX_REFUSAL_BYTES, MAX_SAVED_ARRAYS, Count, Length
 
 MAX_TAPS = 64
 """The limit on the tapped layers of a request, since each makes the reply larger. No drafter reads this many."""
@@ -57,6 +57,18 @@ class RestoreStored(_Message):
     arrays: Arrays
 
 
+class EndReload(_Message):
+    """Compute with the weights that `plans.ReloadWeights` has staged, or else drop them."""
+
+    commits: bool
+
+
+class Staged(_Message):
+    """The reply to `plans.ReloadWeights`. Its `refusal` says why the weights could not be read, or is empty."""
+
+    refusal: Annotated[str, Meta(max_length=MAX_REFUSAL_BYTES)]
+
+
 class Capacity(_Message):
     """A pipeline stage's speed, in multiplications of a weight with an activation per second, and its free memory."""
 
@@ -91,5 +103,15 @@ class Restored(_Message):
     is_valid: bool
 
 
-Request = Measure | LoadLayers | Start | MicroBatch | RestoreStored | plans.Collect | plans.CachePlan
-Reply = Capacity | Loaded | Rows | Collected | Restored
+Request = (
+    Measure
+    | LoadLayers
+    | Start
+    | MicroBatch
+    | RestoreStored
+    | plans.Collect
+    | plans.CachePlan
+    | plans.ReloadWeights
+    | EndReload
+)
+Reply = Capacity | Loaded | Rows | Collected | Restored | Staged

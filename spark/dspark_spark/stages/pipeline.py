@@ -21,6 +21,7 @@ from dspark.startup.memory_use import CacheShape, count_usable_bytes
 from dspark.startup.stage_caches import CacheSizes, divide_for_caches, limit_stage_caches
 from dspark.startup.stage_cuts import StageCapacity, can_hold
 from dspark_spark.engine.expected_times import ExpectedTimes
+from dspark_spark.ranks.reloading import make_stage_loader
 from dspark_spark.stages import messages, micro_batches
 from dspark_spark.stages.follower import measure_capacity
 from dspark_spark.stages.pipeline_target import PipelineTarget, StageRecord
@@ -93,7 +94,10 @@ class Pipeline:
             weight_bytes = sum(costs.layers[index].weight_bytes for index in stage_layers)
             stages.append(StageRecord(host, stage_layers, kernels, ExpectedTimes(weight_bytes)))
         overhead_tokens = micro_batches.estimate_overhead_tokens(config)
-        target = PipelineTarget(self._relay, host_stage, stages, description, overhead_tokens, saved_layers)
+        load_layers = make_stage_loader(positions, layers[-1])
+        target = PipelineTarget(
+            self._relay, host_stage, stages, description, overhead_tokens, saved_layers, load_layers
+        )
         target.forward(target.new_cache(slots=1, length=1), [Segment(slot=0, start=0, tokens=[0])])
         return target
 

@@ -131,8 +131,8 @@ def test_an_interrupt_cancels_the_batch_and_keeps_the_model(llm, monkeypatch):
         patch.undo()
         raise KeyboardInterrupt
 
-    def receive(original=llm._engine._receive):
-        statuses.append((message := original())["status"])
+    def receive(messages, original=llm._engine._receive):
+        statuses.append((message := original(messages))["status"])
         return message
 
     before = token_ids(llm.generate(["b"] * 128, GREEDY))

@@ -69,7 +69,7 @@ def joined_weights(
                 runs = _join_runs({part_name: waiting_parts.pop(part_name) for part_name in part_names})
                 placed |= {run_name: run.to(device, dtype) for run_name, run in runs.items()}
         elif (fused_name := find_fused_name(name)) is None:
-            placed[name] = tensor.to(device=device, dtype=torch.float32 if _module_of(name) in _FP32_MODULES else dtype)
+            placed[name] = _place_unfused(_module_of(name), tensor, device, dtype)
         else:
             part_names = _list_part_names(name)
             part_row_counts = [shapes.get(part_name, (0,))[0] for part_name in part_names]
@@ -78,6 +78,14 @@ def joined_weights(
             torch.split(fused[fused_name], part_row_counts)[part_names.index(name)].copy_(tensor.detach())
     check_target(config, meta_tensors)
     return placed | fused
+
+
+def _place_unfused(module: str, tensor: Tensor, device: torch.device, dtype: torch.dtype) -> Tensor:
+    """Return a tensor in the dtype and the memory layout in which its layer reads it, so that needs no copy."""
+    tensor = tensor.to(device=device, dtype=torch.float32 if module in _FP32_MODULES else dtype)
+    if module == "self_attn.sinks":
+        return tensor.float()
+    return tensor.T.contiguous().T if module == "linear_attn.conv1d" else tensor
 
 
 def _list_part_names(name: str) -> list[str]:

@@ -4,7 +4,7 @@ On a GPU, a pass takes one upload and one synchronisation. A *slot* is one reque
 is its new tokens, and *taps* are the hidden states that a drafter reads.
 """
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 import torch
 
@@ -51,6 +51,15 @@ class TorchTarget:
             torch.set_num_threads(1)
         network = load_target(source, device=device, dtype=DTYPES[dtype], max_positions=max_positions, share=share)
         return cls(network, threads, keep_logits=keep_logits)
+
+    def stage_weights_of(self, other: TorchTarget) -> Callable[[], None]:
+        """Return the function that makes this target compute with the network of `other`. Both are on a CPU."""
+        network = other.network
+
+        def commit() -> None:
+            self.network = network
+
+        return commit
 
     def new_cache(self, slots: int, length: int, pool: int | None = None) -> KVCache:
         return self.network.new_cache(slots, length)

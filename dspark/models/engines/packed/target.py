@@ -7,7 +7,7 @@ one request's part of the KV cache, and a *segment* is its new tokens.
 The kernels are batch-invariant, so the output is the same with and without speculation, alone and in a batch.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from copy import replace
 from itertools import accumulate, pairwise
 
@@ -120,6 +120,19 @@ class PackedTarget:
         self._network.forget_file()
         self._columns = PANEL_COLUMNS[self._network.panels.instruction_set_id]
         self._has_signed_keys = INSTRUCTIONS[self._network.panels.instruction_set_id].startswith("neon")
+
+    def stage_weights_of(self, other: PackedTarget) -> Callable[[], None]:
+        """Return the function that makes this target compute with the weights of `other`. Raises ModelConfigError."""
+        if other.config != self.config:  # a rank's share is cut at the blocks of its tensors' formats
+            raise ModelConfigError("it is quantised differently than the loaded one: save it in the same format")
+        network = other._network
+        network.threads = self._network.threads
+        network.thread_tuner = self._network.thread_tuner
+
+        def commit() -> None:
+            self._network = network
+
+        return commit
 
     def new_cache(self, slots: int, length: int, pool: int | None = None) -> PackedCache:
         """Create a KV cache. `pool` is not needed: each slot reserves addresses, and only written pages take memory."""

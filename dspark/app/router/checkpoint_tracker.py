@@ -1,0 +1,151 @@
+"""Tracks which of a trainer's checkpoints a model's replicas have loaded, and passes the trainer's calls on to them.
+
+Invariant: a replica that has missed the latest checkpoint, as one does that restarts, gets no requests until it has
+*caught up*. The tracker learns of checkpoints from the replicas' reports, so several routers agree on the latest.
+"""
+
+import asyncio
+import logging
+from collections.abc import Collection, Mapping
+from typing import Any, NamedTuple
+
+import msgspec
+
+from dspark.app.forwarding.exchange import Headers
+from dspark.app.router.replica_link import ReplicaLink
+from dspark.models.identity import FIRST_WEIGHTS_FACT, WEIGHTS
+from dspark_spark.http.settings import EndpointSettings
+from dspark_spark.http.trainer import api, paths
+from dspark_spark.http.trainer.gate import AnswerGate
+from dspark_spark.requests.errors import JSON_TYPE, ApiError
+
+logger = logging.getLogger(__name__)
+
+CALL_TIMEOUT_S = 3600.0
+"""The limit on a call to a replica, which may load a large model. The fleet ends a call to a frozen one much sooner."""
+CATCH_UP_RETRY_S = 5.0
+
+type CallOutcome = dict[str, Any] | ApiError
+"""A replica's answer, or its refusal."""
+
+
+class ReplicaCall(NamedTuple):
+    """A request to replicas, with the trainer's key in `headers`."""
+
+    method: str
+    target: str
+    headers: Headers
+    body: bytes = b""
+
+
+class _LatestCheckpoint(NamedTuple):
+    serial: int
+    weights_path: str
+    weights_digest: str
+
+
+class _TrainedReplica(NamedTuple):
+    link: ReplicaLink
+    first_weights_digest: str
+
+
+class CheckpointTracker:
+    """The state of one fleet whose replicas have `--weights-dir`. Only the router's event loop may use it."""
+
+    def __init__(self) -> None:
+        self.gate = AnswerGate(EndpointSettings())
+        self.reload_lock = asyncio.Lock()
+        self._replicas: dict[str, _TrainedReplica] = {}
+        self._latest: dict[str, _LatestCheckpoint] = {}
+        """The latest checkpoint for each digest of first weights. An operator may restart replicas on other files."""
+        self._key_headers: Headers = ()
+        """The key of the last call that has brought weights, with which replicas catch up."""
+        self._catch_ups: dict[str, asyncio.Task[None]] = {}
+
+    def check_report(self, link: ReplicaLink, facts: Mapping[str, object]) -> None:
+        """Learn from the facts in a replica's report. Raise ConnectionError if it has missed the latest checkpoint."""
+        if api.CHECKPOINT_FACT not in facts:
+            self.forget(link.url)
+            return
+        state = msgspec.convert(facts[api.CHECKPOINT_FACT], api.CheckpointState)
+        first_weights_digest = str(facts[FIRST_WEIGHTS_FACT])
+        self._replicas[link.url] = _TrainedReplica(link, first_weights_digest)
+        weights_digest = str(facts[WEIGHTS.fact])
+        latest = self._latest.get(first_weights_digest)
+        if state.weights_path is not None and (latest is None or state.serial > latest.serial):
+            # During the router's own reload, the first replica to finish must not make the others look behind.
+            if not self.reload_lock.locked():
+                reported = _LatestCheckpoint(state.serial, state.weights_path, weights_digest)
+                self._latest[first_weights_digest] = reported
+        elif latest is not None and weights_digest != latest.weights_digest:
+            if self._key_headers and link.url not in self._catch_ups:
+                self._catch_ups[link.url] = asyncio.create_task(self._catch_up(link, latest))
+            raise ConnectionError(f"it has not loaded the checkpoint {latest.weights_path} yet")
+
+    def forget(self, url: str) -> None:
+        """Send a replica no further calls."""
+        self._replicas.pop(url, None)
+
+    @property
+    def is_enabled(self) -> bool:
+        """Whether a listed replica has reported that it takes checkpoints. It may be down now."""
+        return bool(self._replicas)
+
+    @property
+    def urls(self) -> Collection[str]:
+        return self._replicas.keys()
+
+    async def call_all(self, call: ReplicaCall) -> dict[str, CallOutcome]:
+        """Return the outcome of a call on each replica that can be reached, by URL."""
+        links = [replica.link for replica in self._replicas.values()]
+        outcomes = await asyncio.gather(*(_send(link, call) for link in links))
+        return {link.url: outcome for link, outcome in zip(links, outcomes, strict=True) if outcome is not None}
+
+    async def reload_all(self, fields: api.ReloadRequest, key_headers: Headers) -> dict[str, CallOutcome]:
+        """Load a checkpoint on all replicas. It is the latest if any has loaded it. Hold `reload_lock` for this."""
+        self._key_headers = key_headers
+        serial = 1 + max((latest.serial for latest in self._latest.values()), default=0)
+        outcomes = await self.call_all(_make_reload_call(fields, serial, key_headers))
+        for url, replica in self._replicas.items():
+            if isinstance(answer := outcomes.get(url), dict):
+                latest = _LatestCheckpoint(serial, fields.kwargs.weights_path, answer["results"][0]["weights_digest"])
+                self._latest[replica.first_weights_digest] = latest
+        return outcomes
+
+    async def _catch_up(self, link: ReplicaLink, latest: _LatestCheckpoint) -> None:
+        fields = api.ReloadRequest("reload_weights", api.ReloadArguments(latest.weights_path))
+        try:
+            outcome = await _send(link, _make_reload_call(fields, latest.serial, self._key_headers))
+            if isinstance(outcome, ApiError):
+                logger.warning("%s", outcome.body.error.message)
+            await asyncio.sleep(CATCH_UP_RETRY_S)
+        finally:
+            del self._catch_ups[link.url]
+
+
+def _make_reload_call(fields: api.ReloadRequest, serial: int, key_headers: Headers) -> ReplicaCall:
+    headers = [*key_headers, (api.SERIAL_HEADER, b"%d" % serial)]
+    return ReplicaCall("POST", paths.RPC_PATH, headers, msgspec.json.encode(fields))
+
+
+async def _send(link: ReplicaLink, call: ReplicaCall) -> CallOutcome | None:
+    """Return the outcome of a call on one replica, or None if that is lost, loading or stopping."""
+    headers = [*call.headers, (b"content-type", JSON_TYPE.encode())]
+    try:
+        async with asyncio.timeout(CALL_TIMEOUT_S):
+            exchange = await link.send(call.method, call.target.encode(), headers, [call.body])
+            try:
+                answer: dict[str, Any] = msgspec.json.decode(await exchange.read(), type=dict)
+            finally:
+                link.release(exchange)
+    except OSError, msgspec.DecodeError:
+        return None
+    if exchange.status == 200:
+        return answer
+    if exchange.status == 503:
+        return None
+    error = answer["error"]
+    # A caller without the key learns nothing about the replicas.
+    is_turned_away = exchange.status in (401, 421)
+    message = error["message"] if is_turned_away else f"the replica at {link.url}: {error['message']}"
+    return ApiError(exchange.status, message, type=error["type"], param=error.get("param"), code=error.get("code"))

@@ -1,0 +1,1 @@
+"""New weights in a running server, and the other routes of a trainer."""
