@@ -17,6 +17,13 @@ import logging
 METHOD = "dspark_remote"
 KEY_GUARD = "dspark_vllm.key_guard.KeyGuard"
 """The value of vLLM's --middleware that guards all routes."""
+ENGINE_WATCH = "dspark_vllm.engine_watch.EngineWatch"
+"""The value of vLLM's --middleware that makes /health fail while the engine hangs."""
+ENGINE_TRIAL_PATH = "/health_generate"
+"""vLLM's route that waits for its engine. An idle engine runs a forward pass for it."""
+ENGINE_TRIAL_INTERVAL_S = 5.0
+MAX_STALL_PARAMETER = "max_stall_s"
+"""The query parameter of /health with the seconds that the engine may take to respond."""
 KEY_FILE_VARIABLE = "DSPARK_VLLM_API_KEY_FILE"
 """Names the file with the API keys of that guard, and of the plugin's `metrics_port`."""
 PUBLIC_METRICS_VARIABLE = "DSPARK_VLLM_PUBLIC_METRICS"

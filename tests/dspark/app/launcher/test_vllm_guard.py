@@ -1,6 +1,12 @@
-"""A vLLM group asks for the API key on every route, although vLLM's own check covers only some."""
+"""A vLLM group asks for the API key on every route, although vLLM's own check covers only some.
 
+Its /health fails while its engine hangs, although vLLM's own does not.
+"""
+
+import asyncio
+import itertools
 import os
+import pkgutil
 
 import pytest
 from starlette.applications import Starlette
@@ -11,7 +17,8 @@ from starlette.testclient import TestClient, WebSocketDenialResponse
 
 from dspark.app.launcher import vllm_role
 from dspark.process.access import api_keys
-from dspark_vllm import PUBLIC_METRICS_VARIABLE, key_guard
+from dspark_vllm import PUBLIC_METRICS_VARIABLE, engine_watch
+from tests.support.processes import wait_until
 
 FIRST_KEY = "a" * 32
 SECOND_KEY = "b" * 32
@@ -26,20 +33,18 @@ async def answer_like_vllm(scope, receive, send):
 
 @pytest.fixture
 def start(monkeypatch):
-    """Run the role up to its `exec`, and return a client of a stand-in for vLLM, or None if it has no guard."""
+    """Run the role up to its `exec`, and return a client of a stand-in for vLLM."""
     monkeypatch.setattr(os, "environ", {})
 
-    def start_role(*options):
+    def start_role(*options, vllm=answer_like_vllm):
         words = []
         monkeypatch.setattr(os, "execv", lambda program, arguments: words.extend(arguments))
         vllm_role.main(["model", *map(str, options)])
-        if "--middleware" not in words:
-            return None
-        module, name = words[words.index("--middleware") + 1].rsplit(".", 1)
-        assert module == key_guard.__name__
-        app = Starlette(routes=[WebSocketRoute("/socket", lambda socket: socket.accept()), Mount("", answer_like_vllm)])
+        app = Starlette(routes=[WebSocketRoute("/socket", lambda socket: socket.accept()), Mount("", vllm)])
         app.add_middleware(CORSMiddleware, allow_origins=["*"], allow_methods=["*"])
-        app.add_middleware(getattr(key_guard, name))
+        for word, name in itertools.pairwise(words):
+            if word == "--middleware":
+                app.add_middleware(pkgutil.resolve_name(name))
         return TestClient(app)
 
     return start_role
@@ -77,11 +82,30 @@ def test_all_keys_of_the_file_count_until_they_are_revoked(start, key_file):
 
 
 def test_vllm_s_variable_guards_all_routes_too(start):
-    assert start() is None
+    assert list_statuses(start(vllm=PlainTextResponse(""))) == {200}
     os.environ["VLLM_API_KEY"] = FIRST_KEY
     client = start()
     assert list_statuses(client) == {401}
     assert list_statuses(client, FIRST_KEY) == {200}
+
+
+@pytest.mark.parametrize("has_keys", [False, True])
+def test_the_health_fails_while_the_engine_hangs(start, key_file, monkeypatch, has_keys):
+    monkeypatch.setattr(engine_watch, "ENGINE_TRIAL_INTERVAL_S", 0)
+    trials = []
+
+    async def hang_in_trials(scope, receive, send):
+        if scope["path"] == "/health_generate":
+            trials.append(asyncio.Event())
+            await trials[-1].wait()
+        await PlainTextResponse("")(scope, receive, send)
+
+    with start(*(["--api-key-file", key_file] if has_keys else []), vllm=hang_in_trials) as client:
+        assert wait_until(lambda: client.get("/health").is_success and trials)
+        assert [client.get(f"/health?max_stall_s={limit}").status_code for limit in (0, 3600, "x")] == [503, 200, 200]
+        assert len(trials) == 1
+        client.portal.call(trials[0].set)
+        assert wait_until(lambda: client.get("/health?max_stall_s=0").is_success)
 
 
 def test_public_metrics_opens_nothing_else(start, key_file):
