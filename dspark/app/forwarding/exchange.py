@@ -7,20 +7,30 @@ directly, instead of an HTTP client. Closing the connection early tells the serv
 import asyncio
 import errno
 import math
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from typing import cast
 
 import httptools
 
 LOOPBACK = "127.0.0.1"
-HOP_HEADERS = frozenset({b"connection", b"keep-alive", b"transfer-encoding", b"upgrade", b"expect", b"te"})
-"""The headers that concern only one connection, and are not passed on."""
+_HOP_HEADERS = frozenset(
+    {b"connection", b"proxy-connection", b"keep-alive", b"transfer-encoding", b"upgrade", b"expect", b"te", b"trailer"}
+)
 LOCAL_SHORTAGES = (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM, errno.EADDRNOTAVAIL, errno.EAGAIN)
 """The errors that mean that this machine lacks descriptors, buffers or ports. The other server is not at fault."""
 
 _CHUNK_BYTES = 256 * 1024
 
 Headers = Iterable[tuple[bytes, bytes]]
+
+
+def drop_hop_headers(headers: Collection[tuple[bytes, bytes]]) -> list[tuple[bytes, bytes]]:
+    """Return the headers without those that concern only one connection (RFC 9110, 7.6.1). Names are in lower case."""
+    hop_names = _HOP_HEADERS
+    for name, value in headers:
+        if name == b"connection":
+            hop_names = hop_names.union(map(bytes.strip, value.lower().split(b",")))
+    return [header for header in headers if header[0] not in hop_names]
 
 
 class ForwardedExchange(asyncio.Protocol):
@@ -43,6 +53,10 @@ class ForwardedExchange(asyncio.Protocol):
         """Called once, when `is_server_ahead` becomes true."""
         self._loop = asyncio.get_running_loop()
         self._parser: httptools.HttpResponseParser | None = httptools.HttpResponseParser(self)
+        self._arriving_headers: list[tuple[bytes, bytes]] = []
+        self._has_data = False
+        self._ends_with_connection = False
+        self._is_aborted = False
         self._unread_pieces: list[bytes] = []
         self._unread_bytes = 0
         self._has_whole_answer = False
@@ -69,6 +83,11 @@ class ForwardedExchange(asyncio.Protocol):
     def is_reusable(self) -> bool:
         """Whether the connection can carry another request."""
         return self.is_complete and self._keeps_alive and not (self._is_closed or self.transport.is_closing())
+
+    @property
+    def is_closed_in_silence(self) -> bool:
+        """Whether the server has closed the connection before it sent anything."""
+        return self._is_closed and not (self._has_data or self._is_aborted)
 
     @property
     def is_complete(self) -> bool:
@@ -114,6 +133,7 @@ class ForwardedExchange(asyncio.Protocol):
         return part
 
     def close(self) -> None:
+        self._is_aborted = True
         self.transport.abort()
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -121,6 +141,8 @@ class ForwardedExchange(asyncio.Protocol):
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._is_closed = True
+        if self._ends_with_connection and exc is None and not self._is_aborted:
+            self._has_whole_answer = True
         # Both refer to this object, and that reference cycle would have to wait for the garbage collector.
         self._parser = self.on_server_ahead = None
         if self._silence_timer is not None:
@@ -130,6 +152,7 @@ class ForwardedExchange(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         assert self._parser is not None
+        self._has_data = True
         try:
             self._parser.feed_data(data)
         except httptools.HttpParserError, httptools.HttpParserUpgrade:
@@ -149,15 +172,22 @@ class ForwardedExchange(asyncio.Protocol):
         self._can_write.set()
 
     def on_header(self, name: bytes, value: bytes) -> None:
-        name = name.lower()
-        if name not in HOP_HEADERS and name != b"date":
-            if name in self.headers:
-                self.repeated_headers.append((name, self.headers[name]))
-            self.headers[name] = value
+        self._arriving_headers.append((name.lower(), value))  # trailers come here too, and are never read
 
     def on_headers_complete(self) -> None:
         assert self._parser is not None
-        self.status = self._parser.get_status_code()
+        headers = self._arriving_headers
+        self._arriving_headers = []
+        if (status := self._parser.get_status_code()) < 200:  # the real answer follows (RFC 9110, 15.2)
+            return
+        self.status = status
+        # RFC 9112, 6.3
+        self._ends_with_connection = not any(name in (b"content-length", b"transfer-encoding") for name, _ in headers)
+        for name, value in drop_hop_headers(headers):
+            if name in self.headers:
+                self.repeated_headers.append((name, self.headers[name]))
+            if name != b"date":
+                self.headers[name] = value
         self._keeps_alive = self._parser.should_keep_alive()
         self.is_stream = self.headers.get(b"content-type", b"").startswith(b"text/event-stream")
 
@@ -166,7 +196,7 @@ class ForwardedExchange(asyncio.Protocol):
         self._unread_bytes += len(body)
 
     def on_message_complete(self) -> None:
-        self._has_whole_answer = True
+        self._has_whole_answer = self.status != 0
 
     def _wait_for_data(self) -> asyncio.Future[None]:
         if self._is_closed:
