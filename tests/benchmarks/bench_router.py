@@ -5,8 +5,9 @@ Each part runs real processes behind the real router in private network namespac
 - `losses` kills, freezes and cuts off replicas under load. It fails if a stream fails, is cut or is altered.
 - `delay` times the first token with the router and without. With `--before`, it also times that installation's router.
 - `capacity` sends streams of a mock replica through one router, and reads that process's CPU time.
+- `cost` compares this router with that of `--before`, in front of one mock replica that answers at once.
 
-The last two need an idle machine.
+The last three need an idle machine.
 """
 
 import argparse
@@ -14,6 +15,7 @@ import asyncio
 import os
 import random
 import statistics
+import sys
 import tempfile
 import time
 from contextlib import ExitStack, suppress
@@ -43,6 +45,10 @@ FROZEN_S = 16
 MOCK_TOKENS_PER_S = 20
 MOCK_S = 10
 MOCK_FRAME = b'data: {"id":"chatcmpl-%s","choices":[{"index":0,"delta":{"content":" word"}}]}\n\n' % (b"0" * 170)
+COST_TOKENS = 16
+COST_CLIENTS = 16
+COST_BODY = b'{"model": "chat", "stream": true, "messages": [{"role": "user", "content": "Why is ice cold?"}]}'
+COST_REPORT = b'{"engine":{"load":{"slots":8}}}'
 
 
 def losses(cluster, options, rng):
@@ -185,8 +191,76 @@ def capacity(cluster, options, rng):
     report(f"{options.mock_streams} streams of {MOCK_TOKENS_PER_S} tokens/s through one router", figures)
 
 
+async def answer_at_once(tls, reader, writer):
+    """Answer each POST with a whole stream, and keep the connection as a replica does."""
+    records = [MOCK_FRAME + format_entry(b'[0," word",[1234],[false]]')] * COST_TOKENS + [format_entry(END)]
+    head = b"HTTP/1.1 200 OK\r\ncontent-type: text/event-stream\r\n%s: 1\r\n" % JOURNAL_HEADER
+    with suppress(OSError, asyncio.IncompleteReadError):
+        await reader.readuntil(b"\r\n\r\n")
+        writer.write(TLS_ANSWER)
+        await writer.start_tls(tls)
+        while True:
+            if (await reader.readuntil(b"\r\n\r\n")).startswith(b"GET"):
+                writer.write(b"HTTP/1.1 200 OK\r\ncontent-length: %d\r\n\r\n%s" % (len(COST_REPORT), COST_REPORT))
+                continue
+            await reader.readexactly(len(COST_BODY))
+            writer.write(head + b"transfer-encoding: chunked\r\n\r\n")
+            for record in records:
+                writer.write(b"%x\r\n%s\r\n" % (len(record), record))
+            writer.write(b"0\r\n\r\n")
+    writer.close()
+
+
+async def time_first_frames(port, count):
+    """Send requests one after another on one connection, and return the seconds until the first frame of each."""
+    reader, writer = await asyncio.open_connection("127.0.0.1", port)
+    head = b"POST /v1/chat/completions HTTP/1.1\r\nhost: localhost\r\ncontent-type: application/json\r\n"
+    waits_s = []
+    for _ in range(count):
+        began_s = time.perf_counter()
+        writer.write(head + b"content-length: %d\r\n\r\n%s" % (len(COST_BODY), COST_BODY))
+        await reader.readuntil(MOCK_FRAME)
+        waits_s.append(time.perf_counter() - began_s)
+        assert (await reader.readuntil(b"\r\n0\r\n\r\n")).count(MOCK_FRAME) == COST_TOKENS - 1
+    writer.close()
+    return waits_s
+
+
+def cost(cluster, options, rng):
+    answer = partial(answer_at_once, tls_context(SECRET.encode(), "tls router", is_server=True))
+    commands = {"this": router_command, "before": earlier_router.command_of(options.before or sys.executable)}
+
+    async def measure(port):
+        ttft_s = statistics.median(await time_first_frames(port, 30))
+        began_s = time.perf_counter()
+        await asyncio.gather(*(time_first_frames(port, 10) for _ in range(COST_CLIENTS)))
+        return ttft_s, 10 * COST_CLIENTS / (time.perf_counter() - began_s)
+
+    async def run():
+        async with await asyncio.start_server(answer, "127.0.0.1", 8001):
+            ports, routers = {}, []
+            for arm, command in commands.items():
+                url, router = await asyncio.to_thread(cluster.start_router, arm, ["dspark://127.0.0.1:8001"], command)
+                ports[arm] = urlsplit(url).port
+                routers.append(router)
+            try:
+                return [
+                    {arm: await measure(ports[arm]) for arm in rng.sample(list(ports), 2)}
+                    for _ in range(options.rounds)
+                ]
+            finally:
+                for router in routers:
+                    router.kill()  # the mock waits for its connections to close
+
+    rounds = uvloop.run(run())
+    for index, (figure, scale) in enumerate([("TTFT through the router, ms", 1000), ("streams per second", 1)]):
+        now, before = (scale * statistics.median(one[arm][index] for one in rounds) for arm in commands)
+        low, median, high = statistics.quantiles(one["this"][index] / one["before"][index] for one in rounds)
+        report(figure, f"{now:.2f} against {before:.2f}; ratio {median:.3f} (quartiles {low:.3f} and {high:.3f})")
+
+
 def main():
-    parts = {part.__name__: part for part in (losses, delay, capacity)}
+    parts = {part.__name__: part for part in (losses, delay, capacity, cost)}
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("parts", nargs="*", default=list(parts), metavar="PART")
     parser.add_argument("--target", default="embedded", help="a model that is on this machine already")

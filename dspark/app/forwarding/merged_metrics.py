@@ -1,4 +1,4 @@
-"""Merges the metrics of several servers into one page, with a label that tells them apart."""
+"""Merges the metrics of several servers into one page, with labels that tell them apart."""
 
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
@@ -16,15 +16,15 @@ class _Collector:
         return self.families
 
 
-def render(own_families: Iterable[Metric], label: str, text_by_value: Mapping[str, bytes]) -> bytes:
+def render(own_families: Iterable[Metric], pages: Iterable[tuple[Mapping[str, str], bytes]]) -> bytes:
     """Return one Prometheus page with `own_families` and the pages of other servers.
 
-    `text_by_value` has each server's page, by that server's value for `label`. The pages are parsed and not just
-    concatenated, because the format requires all samples of a metric to be adjacent.
+    `pages` has each server's labels and its page. The pages are parsed and not just concatenated,
+    because the format requires all samples of a metric to be adjacent.
     """
     merged = {family.name: family for family in own_families}
-    for value, text in text_by_value.items():
+    for labels, text in pages:
         for family in text_string_to_metric_families(text.decode()):
             group = merged.setdefault(family.name, Metric(family.name, family.documentation, family.type))
-            group.samples += [sample._replace(labels={**sample.labels, label: value}) for sample in family.samples]
+            group.samples += [sample._replace(labels={**sample.labels, **labels}) for sample in family.samples]
     return generate_latest(_Collector(merged.values()))

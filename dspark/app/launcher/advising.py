@@ -1,4 +1,4 @@
-"""Tells a starting replica which context length and KV cache type the other replicas behind the router use.
+"""Tells a starting replica which context length and KV cache type its model's other replicas use.
 
 The replica adopts this *advice* if it can, so that every prompt fits all replicas.
 """
@@ -31,7 +31,10 @@ class AdvisedRunner(Protocol):
 def advise(
     runner: AdvisedRunner, runners: Iterable[AdvisedRunner], wanted_cluster: ClusterSpec | None = None
 ) -> ReplicaKvAdvice:
-    """Return the advice for `runner`'s next start. During a rollout, `wanted_cluster` is the new cluster file."""
+    """Return the advice for `runner`'s next start. `runners` are the replicas of its model.
+
+    During a rollout, `wanted_cluster` is the new cluster file.
+    """
     service = runner.replica.service
     others = [other for other in runners if other is not runner and other.backend_id is not None]
     if runner.backend_id is None or service.kind != SPARK or not others:

@@ -1,4 +1,4 @@
-"""Aligns the context length and the KV cache type of the replicas behind the router.
+"""Aligns the context length and the KV cache type of each model's replicas behind the router.
 
 Otherwise a prompt could fit some replicas and not others. A *runner* (`ReplicaRunner`) keeps one replica running, and
 its `engine` is what that replica reports about itself. A service's `max_context` is 0 if the cluster file gives none.
@@ -13,7 +13,7 @@ from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING
 
 from dspark.app.launcher.advising import list_serving
-from dspark.app.launcher.cluster import SPARK, ClusterSpec
+from dspark.app.launcher.cluster import SPARK, ClusterSpec, ReplicaSpec
 from dspark.app.launcher.replica_runner import ClusterContext, ReplicaRunner, start_together
 from dspark.app.serving.common_kv import KvSettings, ReplicaKvAdvice, find_common
 from dspark.models.engines.engine import CUDA, TORCH
@@ -27,12 +27,13 @@ async def align_at_launch(shared: ClusterContext) -> None:
 
     This runs before any replica gets requests. Raises UserError.
     """
-    common_settings, misaligned = find_misaligned(shared.runners)
-    if misaligned:
-        shared.say(describe_restart(common_settings, misaligned))
-        await restart_with(misaligned, common_settings)
-    for warning in describe_remaining_difference(shared.runners):
-        shared.say(f"warning: {warning}")
+    for runners in shared.list_models():
+        common_settings, misaligned = find_misaligned(runners)
+        if misaligned:
+            shared.say(describe_restart(common_settings, misaligned))
+            await restart_with(misaligned, common_settings)
+        for warning in describe_remaining_difference(runners):
+            shared.say(f"warning: {warning}")
 
 
 async def restart_with(runners: Sequence[ReplicaRunner], common_settings: KvSettings | None) -> None:
@@ -42,7 +43,7 @@ async def restart_with(runners: Sequence[ReplicaRunner], common_settings: KvSett
 
 
 def find_misaligned(runners: Iterable[ReplicaRunner]) -> tuple[KvSettings | None, list[ReplicaRunner]]:
-    """Return the common settings, and the replicas that would adopt them on a restart."""
+    """Return the common settings of one model's replicas, and those that would adopt them on a restart."""
     serving_runners = list_serving(runners)
     common_settings = find_common(runner.engine for runner in serving_runners)
     misaligned = [runner for runner in serving_runners if common_settings and _would_adopt(runner, common_settings)]
@@ -59,8 +60,11 @@ def describe_restart(common_settings: KvSettings | None, misaligned: Sequence[Re
 
 
 def describe_context_changes(changes: ClusterChanges) -> list[str]:
-    """Return a warning if a rollout brings a context length that the running router backends do not have."""
-    routed_replicas = changes.cluster.routed_replicas
+    """Return a warning if a rollout brings a context length that a model's running replicas do not have."""
+    return [line for replicas in changes.cluster.routed_models for line in _describe_context_change(changes, replicas)]
+
+
+def _describe_context_change(changes: ClusterChanges, routed_replicas: Sequence[ReplicaSpec]) -> list[str]:
     starting_replicas = [replica for replica in changes.starting if replica in routed_replicas]
     configured_contexts = {replica.service.max_context for replica in starting_replicas} - {0}
     matches = [match for match in changes.matches if match.replica in routed_replicas and match.runner.is_routed]
@@ -106,13 +110,14 @@ def describe_remaining_difference(runners: Iterable[ReplicaRunner]) -> list[str]
 
 def warn_without_launcher(cluster: ClusterSpec) -> list[str]:
     """Return a warning if the replicas could choose different contexts where no launcher aligns them."""
-    verifiers = [replica.service for replica in cluster.routed_replicas if replica.service.kind == SPARK]
-    if len(verifiers) < 2 or all(service.max_context for service in verifiers):
-        return []
-    return [
-        "replicas that start together each choose a context from their own memory, so one prompt may fit only some of "
-        "them: give `max_context` at the top of the file"
-    ]
+    for replicas in cluster.routed_models:
+        verifiers = [replica.service for replica in replicas if replica.service.kind == SPARK]
+        if len(verifiers) > 1 and not all(service.max_context for service in verifiers):
+            return [
+                "replicas that start together each choose a context from their own memory, so one prompt may fit only "
+                "some of them: give `max_context` at the top of the file"
+            ]
+    return []
 
 
 def _would_adopt(runner: ReplicaRunner, common: KvSettings) -> bool:

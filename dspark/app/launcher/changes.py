@@ -278,7 +278,7 @@ def _list_startup_settings(cluster: ClusterSpec, replica: ReplicaSpec) -> dict[s
         return settings | {"move_streams": moves_streams, "stop_s": cluster.deadlines.stop_s}
     settings |= {
         "engine": (service.kind, service.option("--engine")),
-        "target": [host.target or service.option("--target") for host in hosts],
+        "target": [None if service.lends_to else cluster.target(service, host) for host in replica.ranks],
         "args": service.args,
         "transport": service.transport,
         "lenders": service.lenders,

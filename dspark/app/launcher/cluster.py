@@ -73,6 +73,8 @@ class ServiceSpec:
         lenders: the number of a group's lenders.
         lends_to: for lenders, the name of their group.
         routes_to: for the router, the names of the groups behind it.
+        groups_by_model: for a router of several models, the names of each model's groups.
+        ignores_host_target: whether it has another model than the one that a host's `target` stands for.
     """
 
     name: str
@@ -88,6 +90,8 @@ class ServiceSpec:
     lenders: int = 0
     lends_to: str = ""
     routes_to: tuple[str, ...] = ()
+    groups_by_model: tuple[tuple[str, ...], ...] = ()
+    ignores_host_target: bool = False
 
     def option(self, flag: str) -> str | None:
         """Return the first value of a flag, or None if the flag is missing or is a switch."""
@@ -292,6 +296,25 @@ class ClusterSpec:
         groups = self.router.routes_to if self.router else ()
         return [replica for group in groups for replica in self.services[group].replicas]
 
+    @property
+    def routed_groups_by_model(self) -> list[list[ServiceSpec]]:
+        """The groups behind the router, in one list for each model."""
+        if self.router is None:
+            return []
+        names_by_model = self.router.groups_by_model or (self.router.routes_to,)
+        return [[self.services[name] for name in names] for names in names_by_model]
+
+    @property
+    def routed_models(self) -> list[list[ReplicaSpec]]:
+        """The replicas behind the router, in one list for each model."""
+        return [[replica for group in groups for replica in group.replicas] for groups in self.routed_groups_by_model]
+
+    def list_groups_of_model(self, group: ServiceSpec) -> list[ServiceSpec]:
+        """Return the groups behind the router that serve the model of `group`, which is among them if it is routed."""
+        return next(
+            (groups for groups in self.routed_groups_by_model if group.name in (one.name for one in groups)), []
+        )
+
     def ranks_on(self, host: str) -> list[tuple[ReplicaSpec, int]]:
         """Return the replica and rank of everything that computes on a host. The router is left out."""
         computing_replicas = [replica for replica in self.replicas if replica.service.kind != ROUTER]
@@ -344,7 +367,8 @@ class ClusterSpec:
 
     def target(self, service: ServiceSpec, host: str) -> str:
         """Return the name or path of a service's model on a host. The host's own `target` takes precedence."""
-        return self.hosts[host].target or service.options["--target"][0]
+        host_target = None if service.ignores_host_target else self.hosts[host].target
+        return host_target or service.options["--target"][0]
 
     def drafted_target(self, service: ServiceSpec, host: str) -> str:
         """The target as its workers know it. vLLM may serve a requantised copy, with a drafter dspark cannot read."""

@@ -92,6 +92,10 @@ def read_name(path: Path) -> str | None:
     return checked_name(read_raw_text(name_value), name_value) if name_value else None
 
 
+def _name_drafted_target(service: ServiceSpec) -> str:
+    return service.original_target or service.options["--target"][0]
+
+
 class _ClusterFileReader:
     """Turns a cluster file into a `ClusterSpec`, and remembers the line of each option for error messages."""
 
@@ -119,6 +123,9 @@ class _ClusterFileReader:
         self._option_sources: dict[str, dict[str, config_file.ConfigValue]] = {}
         """Where the file sets each option, by service name and flag."""
         self._lenders: dict[str, ServiceSpec] = {}
+        self._groups_with_all_pools = {
+            name for name, section in self._group_sections.items() if "workers" not in section.rest
+        }
 
     @contextmanager
     def locating_errors(self, service: ServiceSpec) -> Iterator[None]:
@@ -168,6 +175,8 @@ class _ClusterFileReader:
             services = packing.packed(services, packing.gpus_per_node(slurm))
         if self._router_section:
             services[ROUTER] = self._read_router(self._router_section, services)
+            if services[ROUTER].groups_by_model:
+                services = self._separate_models(services)
         described_hosts = {name: self._read_host(name, section) for name, section in self._host_sections.items()}
         used_hosts = [host for service in services.values() for ranks in service.placements for host in ranks]
         hosts = {
@@ -193,7 +202,36 @@ class _ClusterFileReader:
         for service in (service for service in services.values() if service.kind not in (LENDER, ROUTER)):
             with self.locating_errors(service):
                 start_checks.check_options(service)
-        return generated_keys.add_missing(offers.with_one_model_name(cluster))
+        cluster = offers.with_one_name_per_model(cluster)
+        if self._router_section:
+            router_section.check_model_names(self._router_section, cluster)
+        return generated_keys.add_missing(cluster)
+
+    def _separate_models(self, services: dict[str, ServiceSpec]) -> dict[str, ServiceSpec]:
+        """Confine a host's `target`, and the default of using all pools, to one of the router's several models."""
+        services = dict(services)
+        groups = [services[name] for name in self._group_sections]
+        pools = [services[name] for name in self._pool_sections]
+        for group in groups:
+            if group.pools and group.name in self._groups_with_all_pools:
+                peers = next((names for names in services[ROUTER].groups_by_model if group.name in names), [group.name])
+                targets = {_name_drafted_target(services[name]) for name in peers}
+                own_pools = tuple(pool.name for pool in pools if _name_drafted_target(pool) in targets)
+                services[group.name] = replace(group, pools=own_pools)
+        for pool in pools:
+            is_used = any(pool.name in services[group.name].pools for group in groups)
+            if not is_used and _name_drafted_target(pool) not in map(_name_drafted_target, groups):
+                remedy = "give it the `target` of the group that it drafts for, or name it in that group's `workers`"
+                raise self._pool_sections[pool.name].value.error(f"no group has this pool's target: {remedy}")
+        target_value = self._top_section.rest.get("target")
+        file_target = target_value and read_raw_text(target_value)
+        for section in self._host_sections.values():
+            if "target" in section.rest and not file_target:
+                raise section.error("target", "the router has several models: name this one as the file's `target`")
+        for service in (*groups, *pools):
+            has_other_target = service.option("--target") != file_target
+            services[service.name] = replace(services[service.name], ignores_host_target=has_other_target)
+        return services
 
     def _read_restart_limit(self) -> RestartLimit:
         section = self._top_section.section("restart")

@@ -8,6 +8,7 @@ Invariants:
   replacement. If no replica is serving, any replica gets requests, so the check never takes the service down.
 - A serving replica keeps getting requests. Operators rotate keys host by host, so a difference that arises later is
   only reported.
+- Replicas of different models are compared only in their API keys.
 - Replicas of one `target` have one `ModelIdentity`, except for the parts that the file gives their groups differently.
 - A difference in context length or KV cache never keeps a new replica out, because each host chooses these by its
   memory. It only holds back a replica that has changed across an automatic restart.
@@ -16,13 +17,14 @@ Invariants:
   salted fingerprint of them, which depends neither on their order nor on whether they are hashed.
 """
 
+import itertools
 from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
 from dspark.app.launcher.cluster import SPARK, ClusterSpec
-from dspark.app.launcher.offers import RouterOffer
+from dspark.app.launcher.offers import RouterOffer, divide_by_model
 from dspark.app.launcher.probes import UNREADABLE_KEYS
 from dspark.models import identity
 from dspark.models.identity import IdentityPart, ModelIdentity
@@ -40,7 +42,8 @@ class ReplicaProfile:
     """What the replica named `replica` was configured to serve, and what it does serve. None means unknown.
 
     The cluster file gives its `options` and its `offer` (model names, target and API key file). The running replica
-    reports its model `names`, and the `facts` of its /ready route.
+    reports its model `names`, and the `facts` of its /ready route. `model` tells the models of a router apart, and is
+    empty if that has only one.
     """
 
     replica: str
@@ -49,6 +52,7 @@ class ReplicaProfile:
     keys_fingerprint: str | None
     options: OptionValues
     facts: Mapping[str, Any]
+    model: tuple[str, ...] = ()
 
     @property
     def identity(self) -> ModelIdentity:
@@ -69,9 +73,11 @@ class _ConsistencyCheck:
     is_secret: bool = False
     flags: tuple[str, ...] = ()
     is_chosen_by_memory: bool = False
+    spans_models: bool = False
 
     def setting(self, profile: ReplicaProfile) -> object:
-        return self.subject(profile), tuple(profile.options.get(flag) for flag in self.flags)
+        model = () if self.spans_models else profile.model
+        return model, self.subject(profile), tuple(profile.options.get(flag) for flag in self.flags)
 
 
 def _describe_context(profile: ReplicaProfile) -> str | None:
@@ -107,6 +113,7 @@ _CHECKS = (
         value=lambda profile: profile.keys_fingerprint,
         remedy="give all hosts the same readable `api_key_file`, which needs no restart",
         is_secret=True,
+        spans_models=True,
     ),
     _ConsistencyCheck(
         "contexts",
@@ -170,32 +177,31 @@ def describe_differences(profiles: Sequence[ReplicaProfile], wanted_offers: Sequ
             f"the `api_key_file` of {_list_replicas(with_flawed_file)} is missing, unreadable or malformed, so only "
             "its valid lines are keys: fix the file, which needs no restart"
         )
-    unwanted_profiles = [profile for profile in profiles if profile.offer not in wanted_offers]
-    if unwanted_profiles and len({profile.offer for profile in profiles}) > 1:
-        lines.append(
-            f"an unfinished rollout has given {_list_replicas(unwanted_profiles)} another `target`, "
-            "`served_model_name` or `api_key_file` than the rest: finish or undo it with `dspark apply`"
-        )
+    for model_profiles in _divide_by_model(profiles):
+        unwanted_profiles = [profile for profile in model_profiles if profile.offer not in wanted_offers]
+        if unwanted_profiles and len({profile.offer for profile in model_profiles}) > 1:
+            lines.append(
+                f"an unfinished rollout has given {_list_replicas(unwanted_profiles)} another `target`, "
+                "`served_model_name` or `api_key_file` than the rest: finish or undo it with `dspark apply`"
+            )
     return lines
 
 
 def describe_intended_differences(profiles: Sequence[ReplicaProfile]) -> list[str]:
     """Return a line for each property that differs because the replicas' groups have different settings."""
     lines = []
-    for check in _CHECKS:
-        if check.flags and len({check.setting(profile) for profile in profiles}) > 1:
-            lines.append(_describe_variants(check, profiles, "the file gives their groups different settings"))
+    for model_profiles, check in itertools.product(_divide_by_model(profiles), _CHECKS):
+        if check.flags and len({check.setting(profile) for profile in model_profiles}) > 1:
+            lines.append(_describe_variants(check, model_profiles, "the file gives their groups different settings"))
     return list(filter(None, lines))
 
 
 def describe_inconsistent_groups(cluster: ClusterSpec) -> list[str]:
-    """Return a warning for each option that the file gives differently to the groups behind the router."""
-    names = cluster.router.routes_to if cluster.router else ()
-    groups = [cluster.services[name] for name in names if cluster.services[name].kind == SPARK]
+    """Return a warning for each option that the file gives differently to the groups of one model."""
     lines = []
-    for check in _CHECKS:
+    for groups, check in itertools.product(cluster.routed_groups_by_model, _CHECKS):
         for flag in check.flags:
-            values = {group.name: group.options.get(flag) for group in groups}
+            values = {group.name: group.options.get(flag) for group in groups if group.kind == SPARK}
             if flag == "--max-context" or (flag == "--kv-cache-dtype" and ("int8",) in values.values()):
                 values = {name: value for name, value in values.items() if value}  # the other groups take that value
             if len(set(values.values())) > 1:
@@ -205,6 +211,12 @@ def describe_inconsistent_groups(cluster: ClusterSpec) -> list[str]:
                     "stream may be unable to move: give it once, at the top of the file"
                 )
     return lines
+
+
+def _divide_by_model(profiles: Sequence[ReplicaProfile]) -> list[list[ReplicaProfile]]:
+    if any(profile.model for profile in profiles):
+        return divide_by_model(profiles, lambda profile: profile.offer)
+    return [list(profiles)]
 
 
 def _describe_variants(check: _ConsistencyCheck, profiles: Sequence[ReplicaProfile], ending: str = "") -> str:

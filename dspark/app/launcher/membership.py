@@ -108,7 +108,9 @@ def _can_move_streams(shared: ClusterContext, group: ReplicaRunner) -> bool:
     has_moving_router = any(NO_MOVE_STREAMS_FLAG not in router.replica.service.options for router in serving_routers)
     if not has_moving_router or group.backend_id is None or group.admitted_profile is None:
         return False
-    peers = [runner for runner in shared.runners if runner.is_routed and runner.state == "running"]
+    peers = [
+        runner for runner in shared.list_replicas_of_model(group) if runner.is_routed and runner.state == "running"
+    ]
     return any(consistency.can_continue_streams(group.admitted_profile, peer.profile) for peer in peers)
 
 

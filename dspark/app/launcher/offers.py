@@ -6,7 +6,8 @@ A *group* is a cluster file's entry for replicas of a model server. This module 
 
 import itertools
 import posixpath
-from collections.abc import Iterable, Sequence
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Sequence
 from copy import replace
 from dataclasses import dataclass
 
@@ -73,22 +74,44 @@ def _names_among_vllm_arguments(arguments: Sequence[str]) -> tuple[str, ...]:
     return ()
 
 
-def with_one_model_name(cluster: ClusterSpec) -> ClusterSpec:
-    """Name the model after the file's `target` if the replicas behind the router would name it differently.
+def with_one_name_per_model(cluster: ClusterSpec) -> ClusterSpec:
+    """Name each model after its `target` if its replicas behind the router would name it differently.
 
     That happens when a host keeps the model at another path, and when vLLM serves beside dspark.
     """
-    offers = routed_offers(cluster)
-    groups = [cluster.services[name] for name in (cluster.router.routes_to if cluster.router else ())]
-    if len({offer.names for offer in offers}) <= 1 or any(map(given_names, groups)):
-        return cluster
-    target = offers[0].target
-    # ORG/NAME may also be a relative path, in which case clients know the model by NAME.
-    names = tuple(dict.fromkeys((_derive_model_name(target), _name_after_path(target))))
-    if target == "embedded":  # this name is never a path
-        names = names[:1]
-    renamed_groups = {group.name: replace(group, options={**group.options, _NAMES_OPTION: names}) for group in groups}
-    return replace(cluster, services={**cluster.services, **renamed_groups})
+    services = dict(cluster.services)
+    for groups in cluster.routed_groups_by_model:
+        offers = [RouterOffer.of(cluster, replica) for group in groups for replica in group.replicas]
+        if len({offer.names for offer in offers}) <= 1 or any(map(given_names, groups)):
+            continue
+        target = offers[0].target
+        # ORG/NAME may also be a relative path, in which case clients know the model by NAME.
+        names = tuple(dict.fromkeys((_derive_model_name(target), _name_after_path(target))))
+        if target == "embedded":  # this name is never a path
+            names = names[:1]
+        services |= {group.name: replace(group, options={**group.options, _NAMES_OPTION: names}) for group in groups}
+    return replace(cluster, services=services)
+
+
+def divide_by_model[Item](items: Sequence[Item], find_offer: Callable[[Item], RouterOffer]) -> list[list[Item]]:
+    """Divide replicas into models, and keep their order.
+
+    Replicas with a name in common serve one model, since a rollout may be giving them a further name or taking it away.
+    """
+    names_by_item = [frozenset(map(str.casefold, find_offer(item).names)) for item in items]
+    names_by_model: list[frozenset[str]] = []
+    for names in set(names_by_item):
+        joined_names = names.union(*(others for others in names_by_model if others & names))
+        names_by_model = [*(others for others in names_by_model if not others & names), joined_names]
+    items_by_model = defaultdict(list)
+    for item, names in zip(items, names_by_item, strict=True):
+        items_by_model[next(joined_names for joined_names in names_by_model if joined_names & names)].append(item)
+    return list(items_by_model.values())
+
+
+def count_models(offers: Sequence[RouterOffer]) -> int:
+    """Return the number of models that replicas with these offers serve."""
+    return len(divide_by_model(offers, lambda offer: offer))
 
 
 def describe_change(old_offers: Sequence[RouterOffer], new_offers: Sequence[RouterOffer]) -> list[str]:
@@ -98,6 +121,22 @@ def describe_change(old_offers: Sequence[RouterOffer], new_offers: Sequence[Rout
     """
     if not old_offers or not new_offers:
         return []
+    if count_models(old_offers) == count_models(new_offers) == 1:
+        return _describe_change_of_model(old_offers, new_offers)
+    lines = []
+    if count_models(old_offers) == 1:
+        lines.append("requests without a `model` get 400 once the router has several models")
+    for offers in divide_by_model([*old_offers, *new_offers], lambda offer: offer):
+        old_model_offers = [offer for offer in old_offers if offer in offers]
+        new_model_offers = [offer for offer in new_offers if offer in offers]
+        if not new_model_offers:
+            lines.append(f"requests for the model {offers[0].names[0]} get 404 once its last replica has gone")
+        elif old_model_offers:
+            lines += _describe_change_of_model(old_model_offers, new_model_offers)
+    return _unique(lines)
+
+
+def _describe_change_of_model(old_offers: Sequence[RouterOffer], new_offers: Sequence[RouterOffer]) -> list[str]:
     check_rename(old_offers, new_offers)
     lines = []
     old_names = _unique(name for offer in old_offers for name in offer.names)
@@ -117,7 +156,7 @@ def describe_change(old_offers: Sequence[RouterOffer], new_offers: Sequence[Rout
 
 
 def check_rename(old_offers: Sequence[RouterOffer], new_offers: Sequence[RouterOffer]) -> None:
-    """Raise UserError if an endpoint would have old and new replicas without any model name in common."""
+    """Raise UserError if a model would have old and new replicas without any model name in common."""
     # A single replica is never old and new at once.
     if not old_offers or not new_offers or len(old_offers) == len(new_offers) == 1:
         return

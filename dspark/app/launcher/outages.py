@@ -42,14 +42,15 @@ def describe_restarts(cluster: ClusterSpec, replaced: Sequence[ReplicaMatch]) ->
     return lines
 
 
-def find_only_routed(cluster: ClusterSpec, replaced: Sequence[ReplicaMatch]) -> ReplicaMatch | None:
-    """Return the only replica behind the router, if it is serving and is among the `replaced`."""
+def find_only_routed(cluster: ClusterSpec, replaced: Sequence[ReplicaMatch]) -> list[ReplicaMatch]:
+    """Return those of the `replaced` that are serving, and are the only replica of a model behind the router."""
     serving = (match for match in replaced if match.runner.is_serving and match.runner.backend_id is not None)
-    return next((match for match in serving if cluster.routed_replicas == [match.replica]), None)
+    models = cluster.routed_models
+    return [match for match in serving if [match.replica] in models]
 
 
 def describe_only_routed(runner: ReplicaRunner, obstacle: str) -> str:
-    """Return the warning for replacing the router's only replica.
+    """Return the warning for replacing a model's only replica.
 
     `obstacle` says why its successor cannot start first. It is empty while the host's RAM has not been measured.
     """

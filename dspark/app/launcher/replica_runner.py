@@ -15,10 +15,10 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from dspark.app.launcher import advising
-from dspark.app.launcher.cluster import EXIT_S, LENDER, ROUTER, SPARK, VLLM, WORKER, ReplicaSpec
+from dspark.app.launcher.cluster import EXIT_S, LENDER, ROUTER, SPARK, VLLM, WORKER, ClusterSpec, ReplicaSpec
 from dspark.app.launcher.consistency import ReplicaProfile, find_objection
 from dspark.app.launcher.host_link import HostLink, RoleProcess
-from dspark.app.launcher.offers import RouterOffer
+from dspark.app.launcher.offers import RouterOffer, divide_by_model
 from dspark.app.launcher.role_commands import ClusterLayout, RoleCommand
 from dspark.app.launcher.state import POLL_S, ClusterFolder
 from dspark.app.serving.common_kv import ReplicaKvAdvice
@@ -52,6 +52,8 @@ class ClusterContext:
         salt: makes the fingerprints of API keys useless outside this launch.
         router_secret: the secret of this launch's routers and verifiers.
         remedy: what to tell the user about inconsistent replicas, if there is no cluster file to change.
+        tells_models_apart: whether any file of this launch has given the router several models. Until then, all its
+            replicas serve one model, even if a rollout changes that model's name.
     """
 
     links: dict[str, HostLink]
@@ -63,6 +65,23 @@ class ClusterContext:
     salt: str = field(default_factory=secrets.token_hex)
     router_secret: str = field(default_factory=secret_files.generate, repr=False)
     remedy: str = ""
+    tells_models_apart: bool = False
+
+    def expect_models_of(self, cluster: ClusterSpec) -> None:
+        """Prepare for replicas that start with this file."""
+        if cluster.router and cluster.router.groups_by_model:
+            self.tells_models_apart = True
+
+    def list_models(self) -> list[list[ReplicaRunner]]:
+        """Return the replicas behind the router, in one list for each model. That includes those that are down."""
+        behind_router = [runner for runner in self.runners if runner.backend_id is not None]
+        if not self.tells_models_apart:
+            return [behind_router]
+        return divide_by_model(behind_router, lambda runner: runner.offer)
+
+    def list_replicas_of_model(self, runner: ReplicaRunner) -> list[ReplicaRunner]:
+        """Return the replicas that serve the model of `runner`, which is among them if it is behind the router."""
+        return next((runners for runners in self.list_models() if runner in runners), [])
 
     def wake_routers(self) -> None:
         """Tell the routers' runners that a replica has been admitted or has ended."""
@@ -147,11 +166,16 @@ class ReplicaRunner:
         return self.backend_id is not None and self.is_listed and self.is_admitted
 
     @property
+    def offer(self) -> RouterOffer:
+        return RouterOffer.of(self.layout.cluster, self.replica)
+
+    @property
     def profile(self) -> ReplicaProfile:
         """What the `consistency` check compares of this replica."""
-        offer = RouterOffer.of(self.layout.cluster, self.replica)
+        offer = self.offer
         options = self.replica.service.options
-        return ReplicaProfile(self.name, offer, self._model_names, self._keys_fingerprint, options, self.engine)
+        model = offer.names if self._shared.tells_models_apart else ()
+        return ReplicaProfile(self.name, offer, self._model_names, self._keys_fingerprint, options, self.engine, model)
 
     async def read_keys(self) -> None:
         """Renew the fingerprint of a group's API keys, whose file may change at any time."""
@@ -169,8 +193,10 @@ class ReplicaRunner:
 
     def record(self) -> dict[str, object]:
         """Return this replica's entry in the record that `dspark status` reads."""
-        pids = {process.role: process.pid for process in self._processes if not process.ended.done()}
-        is_unknown = any(process.link.unknown_reason for process in self._processes if not process.ended.done())
+        live_processes = [process for process in self._processes if not process.ended.done()]
+        pids = {process.role: process.pid for process in live_processes}
+        releases = {process.role: process.release for process in live_processes}
+        is_unknown = any(process.link.unknown_reason for process in live_processes)
         return {
             "service": self.replica.service.name,
             "state": "unknown" if is_unknown else self.state,
@@ -181,7 +207,11 @@ class ReplicaRunner:
             "engine": {} if is_unknown else self.engine,
             "backend_id": self.backend_id,
             "objection": self.objection,
-            "roles": {role: {"host": host, "pid": pids.get(role)} for role, host in self.roles.items()},
+            "models": self._model_names,
+            "roles": {
+                role: {"host": host, "pid": pids.get(role), "release": releases.get(role)}
+                for role, host in self.roles.items()
+            },
         }
 
     async def start(self, advice: ReplicaKvAdvice | None = None) -> None:
@@ -268,7 +298,7 @@ class ReplicaRunner:
 
     def _command(self, rank: int) -> RoleCommand:
         command = self.layout.command(self.replica, rank)
-        advice = self._first_advice or advising.advise(self, self._shared.runners)
+        advice = self._first_advice or advising.advise(self, self._shared.list_replicas_of_model(self))
         advised_command = RoleCommand(command.argv, advice.as_variables() | command.env)
         return self._shared.with_router_secret(advised_command, self.replica)
 

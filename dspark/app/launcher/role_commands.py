@@ -8,7 +8,7 @@ file* lists the addresses of its workers. A *lender* holds offloaded layers of a
 import json
 import math
 import posixpath
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from dspark.app.launcher import gpus
@@ -25,6 +25,7 @@ from dspark.app.launcher.cluster import (
     ReplicaSpec,
     ServiceSpec,
 )
+from dspark.app.launcher.offers import RouterOffer
 from dspark.app.router import control
 from dspark.app.serving import host_share
 from dspark.app.serving.ports import INHERITED_PORT_VARIABLE
@@ -173,7 +174,9 @@ class ClusterLayout:
         service = replica.service
         if service.kind == ROUTER:
             backend_urls = dict(enumerate(map(self.routed_url, self.cluster.routed_replicas)))
-            return self.router_command(replica, backend_urls, (flag_overrides or {}).get("--folder"))
+            command = self.router_command(replica, backend_urls, (flag_overrides or {}).get("--folder"))
+            command.argv.extend(model_options(self.cluster, lambda group: map(self.routed_url, group.replicas)))
+            return command
         host = self.cluster.hosts[list(replica.roles.values())[rank]]
         site = self.sites[host.name]
         # -P: a folder named dspark in the working directory must not hide the installed package.
@@ -304,7 +307,7 @@ class ClusterLayout:
         config = json.loads(options.pop("--speculative-config", ("{}",))[0])
         config.pop("model", None)
         options.pop("--device", None)
-        link_flags = [flag for flag in ("--workers-file", *KEY_FILES) if flag != "--api-key-file"]
+        link_flags = [flag for flag in ("--workers-file", "--checkpoint-line", *KEY_FILES) if flag != "--api-key-file"]
         plugin_options: dict[str, object] = {
             flag[2:].replace("-", "_"): options.pop(flag)[0] for flag in link_flags if flag in options
         }
@@ -348,6 +351,18 @@ def router_options(cluster: ClusterSpec, router: ServiceSpec, locate: Callable[[
         if flag != "--host":
             words += [f"{flag}={locate(value) if flag in KEY_FILES else value}" for value in values] or [flag]
     return words
+
+
+def model_options(cluster: ClusterSpec, list_urls: Callable[[ServiceSpec], Iterable[str]]) -> list[str]:
+    """Return the options that name the models to a router without a launcher. `list_urls` locates a group."""
+    models = [
+        control.RoutedModel(
+            names=list(RouterOffer.of(cluster, groups[0].replicas[0]).names),
+            urls=[url for group in groups for url in list_urls(group)],
+        )
+        for groups in cluster.routed_groups_by_model
+    ]
+    return control.model_arguments(models) if len(models) > 1 else []
 
 
 def worker_line(address: str, pool: ServiceSpec, reader: HostSite, configured: Collection[str | None]) -> str:

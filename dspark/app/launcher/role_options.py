@@ -40,6 +40,7 @@ _VLLM_FLAGS = (
     "--speculative-config",
     "--served-model-name",
     "--digest-whole-files",
+    "--checkpoint-line",
     "--private-network",
     "--no-api-key",
     "--public-metrics",

@@ -12,8 +12,8 @@ Invariants:
   takes over that replica's port and its backend id at the router.
 - A replica that does not come up gets its old settings back, or is removed if it is new. The rollout stops there.
 - An abort treats the current replica in the same way. It never shortens a drain.
-- No serving replica is stopped while a peer in its endpoint or pool has gone down since the rollout began.
-- The router's last backend is not stopped while another replica is restarting, or is held back as inconsistent.
+- No serving replica is stopped while a peer of its model or pool has gone down since the rollout began.
+- A model's last backend is not stopped while another replica is restarting, or is held back as inconsistent.
 """
 
 import asyncio
@@ -78,7 +78,7 @@ class SupervisedRollout:
         """Say what `apply` would change, as far as that is known without a preflight."""
         self._describe_plan()
         self._warn(*consistency.describe_inconsistent_groups(self._cluster))
-        if sole_backend := outages.find_only_routed(self._cluster, self._changes.replaced):
+        for sole_backend in outages.find_only_routed(self._cluster, self._changes.replaced):
             obstacle = successors.find_obstacle(self._cluster, sole_backend.replica, sole_backend.runner)
             self._warn(outages.describe_only_routed(sole_backend.runner, obstacle))
 
@@ -86,10 +86,11 @@ class SupervisedRollout:
         changes = self._changes
         client_warnings = self._describe_for_clients()
         # Unchanged replicas may still have to restart, to get the same context length and KV type as the others.
-        unchanged_runners = [match.runner for match in changes.matches if not match.differences]
-        common_settings, misaligned = alignment.find_misaligned(unchanged_runners)
+        unchanged_runners = {match.runner for match in changes.matches if not match.differences}
         lines = changes.describe()
-        lines += [f"replace {runner.name} (to give it {common_settings})" for runner in misaligned]
+        for runners in self._shared.list_models():
+            common_settings, misaligned = alignment.find_misaligned(filter(unchanged_runners.__contains__, runners))
+            lines += [f"replace {runner.name} (to give it {common_settings})" for runner in misaligned]
         for line in lines or ["nothing to change"]:
             self._shared.say(f"plan: {line}")
         self._warn(*client_warnings, *outages.describe_closed_ports(changes), *changes.describe_larger_shares())
@@ -162,12 +163,12 @@ class SupervisedRollout:
                 await self._align()
 
     def _describe_for_clients(self) -> list[str]:
-        running_offers = [runner.profile.offer for runner in self._shared.runners if runner.backend_id is not None]
+        running_offers = [runner.offer for runner in self._shared.runners if runner.backend_id is not None]
         return offers.describe_change(running_offers, offers.routed_offers(self._cluster))
 
     async def _warn_of_outage(self, replaced: Sequence[ReplicaMatch]) -> None:
-        """Warn if the router's only replica will have to stop before its successor starts."""
-        if sole_backend := outages.find_only_routed(self._cluster, replaced):
+        """Warn if a model's only replica will have to stop before its successor starts."""
+        for sole_backend in outages.find_only_routed(self._cluster, replaced):
             room = await successors.measure_room(
                 self._shared, self._preflight, sole_backend.replica, sole_backend.runner
             )
@@ -200,6 +201,7 @@ class SupervisedRollout:
             self._check_found_names(preflight, starting)
             if self._abort.is_set():
                 raise UserError(f"{refusal}, because {ABORTED}")
+            self._shared.expect_models_of(self._cluster)
             yield
         finally:
             await _release_unused(self._shared, self._backend)
@@ -207,11 +209,15 @@ class SupervisedRollout:
     def _check_found_names(self, preflight: Preflight, starting: Sequence[ReplicaSpec]) -> None:
         """Refuse a rename that the plan could not see, as when a symbolic link leads to another model now."""
         profiles = [runner.profile for runner in self._shared.runners if runner.is_routed]
-        routed = self._cluster.routed_replicas
-        offers.check_rename(
-            [replace(profile.offer, names=profile.names) for profile in profiles if profile.names],
-            [offer for replica in starting if replica in routed and (offer := preflight.find_offer(replica))],
-        )
+        models = self._cluster.routed_models
+        has_one_model = len(models) == 1 and not self._shared.tells_models_apart
+        for replicas in models:
+            wanted_offer = offers.RouterOffer.of(self._cluster, replicas[0])
+            peers = [one for one in profiles if has_one_model or offers.count_models([one.offer, wanted_offer]) == 1]
+            offers.check_rename(
+                [replace(profile.offer, names=profile.names) for profile in peers if profile.names],
+                [offer for replica in starting if replica in replicas and (offer := preflight.find_offer(replica))],
+            )
 
     def _hosts_to_check(self, starting: Sequence[ReplicaSpec]) -> set[str]:
         """Return the hosts of these replicas and of the live roles linked to them.
@@ -273,8 +279,7 @@ class SupervisedRollout:
         """Return when a replica may be stopped, because the peers that must take over its work are up."""
         timeout_s = self._cluster.deadlines.load_s
         deadline = time.monotonic() + timeout_s
-        staying_runners = [other for other in self._shared.runners if other not in self._changes.removed]
-        peers = [other for other in staying_runners if _shares_work_with(other, runner)]
+        peers = [other for other in _list_peers(self._shared, runner) if other not in self._changes.removed]
         has_announced_wait = False
         while not self._abort.is_set():
             if not runner.is_serving:
@@ -360,15 +365,16 @@ class SupervisedRollout:
 
     async def _align(self) -> None:
         """Restart the replicas with a longer context or a wider KV cache type than another replica has memory for."""
-        common_settings, misaligned = alignment.find_misaligned(self._shared.runners)
-        if misaligned:
-            self._warn(alignment.describe_restart(common_settings, misaligned))
-        for runner in misaligned:
-            await self._wait_for_peers(runner)
-            self._shared.say(f"replacing {runner.name}")
-            advice = ReplicaKvAdvice(common_settings)
-            await self._restart_or_restore(runner, runner.replica, runner.layout, runner.pools, advice)
-        self._warn(*alignment.describe_remaining_difference(self._shared.runners))
+        for runners in self._shared.list_models():
+            common_settings, misaligned = alignment.find_misaligned(runners)
+            if misaligned:
+                self._warn(alignment.describe_restart(common_settings, misaligned))
+            for runner in misaligned:
+                await self._wait_for_peers(runner)
+                self._shared.say(f"replacing {runner.name}")
+                advice = ReplicaKvAdvice(common_settings)
+                await self._restart_or_restore(runner, runner.replica, runner.layout, runner.pools, advice)
+            self._warn(*alignment.describe_remaining_difference(runners))
 
     async def _restart_or_restore(
         self,
@@ -486,7 +492,7 @@ async def _release_unused(shared: ClusterContext, backend: LaunchBackend) -> Non
 
 
 def _advise(shared: ClusterContext, runner: ReplicaRunner) -> ReplicaKvAdvice:
-    return advising.advise(runner, shared.runners, runner.layout.cluster)
+    return advising.advise(runner, shared.list_replicas_of_model(runner), runner.layout.cluster)
 
 
 def _rename_as_old(runner: ReplicaRunner, taken_names: Collection[str]) -> None:
@@ -503,10 +509,12 @@ def _has_shorter_context(runner: ReplicaRunner, advice: ReplicaKvAdvice) -> bool
     return chosen_settings.context_tokens < advice.settings.context_tokens
 
 
-def _shares_work_with(peer: ReplicaRunner, runner: ReplicaRunner) -> bool:
-    """Return whether `peer` gets some of the work of `runner` while that is down."""
-    share_router = peer.backend_id is not None and runner.backend_id is not None
-    return peer is not runner and (share_router or peer.replica.service.name == runner.replica.service.name)
+def _list_peers(shared: ClusterContext, runner: ReplicaRunner) -> list[ReplicaRunner]:
+    """Return the replicas that get some of the work of `runner` while that is down."""
+    same_model = shared.list_replicas_of_model(runner)
+    service_name = runner.replica.service.name
+    others = [other for other in shared.runners if other is not runner]
+    return [other for other in others if other in same_model or other.replica.service.name == service_name]
 
 
 def _is_last_routed(runner: ReplicaRunner, peers: Sequence[ReplicaRunner]) -> bool:

@@ -16,7 +16,7 @@ from dspark.app.launcher.host_link import HostLink, RoleProcess
 from dspark.app.launcher.replica_runner import PROBE_INTERVAL_S, ClusterContext, ReplicaRunner
 from dspark.app.launcher.role_commands import ClusterLayout, RoleCommand
 from dspark.app.launcher.state import POLL_S
-from dspark.app.router.control import BackendStatus
+from dspark.app.router.control import BackendStatus, RoutedModel, model_arguments
 from dspark.errors import UserError
 from dspark.process.children.restart import RestartPolicy
 
@@ -42,6 +42,12 @@ class RouterBackends:
         routed_runners = [runner for runner in self._shared.runners if runner.is_routed]
         return {runner.backend_id: runner.routed_address for runner in routed_runners if runner.backend_id is not None}
 
+    @property
+    def models(self) -> list[RoutedModel]:
+        """The models that the router should tell apart, including those whose replicas are all down."""
+        models = self._shared.list_models()
+        return [_describe_model(runners) for runners in models] if len(models) > 1 else []
+
     def is_up(self, group: ReplicaRunner) -> bool:
         """Return whether the router last reported a replica as healthy."""
         return group.backend_id in self.statuses and self.statuses[group.backend_id]["is_up"]
@@ -50,11 +56,22 @@ class RouterBackends:
         """Send the current replicas to the router, read its statistics, and return whether it has answered."""
         async with self.updating:  # or an outdated list could arrive last
             with suppress(UserError):
-                answer = await self._link.call("route", folder=self._folder, replicas=list(self.wanted.items()))
+                replicas = list(self.wanted.items())
+                # An agent of 0.10 takes no `models`, and must keep serving a cluster of one model.
+                optional_arguments = {"models": models} if (models := self.models) else {}
+                answer = await self._link.call("route", folder=self._folder, replicas=replicas, **optional_arguments)
                 self.statuses = {status["backend_id"]: status for status in answer["backends"]}
                 self.waiting_requests = answer["waiting_requests"]
                 return True
         return False
+
+
+def _describe_model(runners: list[ReplicaRunner]) -> RoutedModel:
+    profiles = [runner.profile for runner in runners]
+    # Only a running replica knows the name that a symbolic link gives its model.
+    names = [name for profile in profiles for name in (*(profile.names or ()), *profile.offer.names)]
+    urls = [runner.routed_address for runner in runners if runner.is_routed]
+    return RoutedModel(names=list(dict.fromkeys(names)), urls=urls)
 
 
 class _DrainingRouters:
@@ -112,8 +129,7 @@ class RouterRunner(ReplicaRunner):
         self._processes = [new_process]
         try:
             async with self.backends.updating:  # either process could answer on the control socket
-                command = layout.router_command(replica, self.backends.wanted, self._folder, take_over=True)
-                await self._rank_0_link.start(new_process, self._shared.with_router_secret(command, replica))
+                await self._rank_0_link.start(new_process, self._build_command(replica, layout, take_over=True))
                 load_s = layout.cluster.deadlines.load_s
                 await self._while_alive(_wait_for_new_router(self._rank_0_link, self._folder, old_pid, load_s, abort))
                 self._draining_routers.add(old_process, self.layout.cluster.deadlines.kill_s)
@@ -183,8 +199,12 @@ class RouterRunner(ReplicaRunner):
         await super()._attempt()
 
     def _command(self, rank: int) -> RoleCommand:
-        command = self.layout.router_command(self.replica, self.backends.wanted, self._folder)
-        return self._shared.with_router_secret(command, self.replica)
+        return self._build_command(self.replica, self.layout, take_over=False)
+
+    def _build_command(self, replica: ReplicaSpec, layout: ClusterLayout, *, take_over: bool) -> RoleCommand:
+        command = layout.router_command(replica, self.backends.wanted, self._folder, take_over=take_over)
+        command.argv.extend(model_arguments(self.backends.models))
+        return self._shared.with_router_secret(command, replica)
 
     async def _wait_for_answer(self, timeout_s: int, deadline_name: str) -> None:
         deadline = time.monotonic() + timeout_s
@@ -234,6 +254,7 @@ def add_runner(replica: ReplicaSpec, layout: ClusterLayout, shared: ClusterConte
     """Add the runner of any replica to the cluster, without starting it."""
     runner_class = RouterRunner if replica.service.kind == ROUTER else ReplicaRunner
     runner = runner_class(replica, layout, shared)
+    shared.expect_models_of(layout.cluster)
     update_backend_id(runner, layout.cluster, shared)
     shared.runners.append(runner)
     return runner

@@ -1,14 +1,16 @@
 """Reads the `router` section of a cluster file.
 
 The router balances requests over the replicas of *groups*, which are the file's services of model servers. It takes its
-API keys and request limits from those groups.
+API keys and request limits from those groups. Groups serve one *model* if they have the same `served_model_name`, or
+without that, the same `target`.
 """
 
+from collections import defaultdict
 from collections.abc import Collection, Mapping
 
-from dspark.app.launcher.cluster import NO_MOVE_STREAMS_FLAG, ROUTER, ServiceSpec
+from dspark.app.launcher.cluster import NO_MOVE_STREAMS_FLAG, ROUTER, ClusterSpec, ServiceSpec
 from dspark.app.launcher.file_section import FileSection, checked_listen_host, checked_name
-from dspark.app.launcher.offers import given_names
+from dspark.app.launcher.offers import RouterOffer, given_names
 from dspark.app.router.control import ACCESS_FLAGS, LIMIT_FLAGS
 from dspark.startup.settings import HttpOptions
 
@@ -39,7 +41,8 @@ def read_service(
 
     `default_listen` is the address to listen on if the section has no `host`. `backend` is the launch backend.
     """
-    _check_interchangeable(section, groups)
+    _check_api_keys(section, groups)
+    groups_by_model = _divide_by_model(groups)
     nodes = _read_nodes(section, hosts) or (groups[0].placements[0][0],)
     replica_count = section.number("replicas", len(nodes), high=MAX_ROUTERS)
     if backend == "kubernetes":
@@ -64,6 +67,7 @@ def read_service(
         ports=ports,
         env=env,
         routes_to=tuple(group.name for group in groups),
+        groups_by_model=groups_by_model if len(groups_by_model) > 1 else (),
     )
 
 
@@ -121,17 +125,30 @@ def _read_ports(section: FileSection) -> dict[str, int]:
     return ports
 
 
-def _check_interchangeable(section: FileSection, groups: list[ServiceSpec]) -> None:
-    """Refuse groups that would treat the same request differently, since the router may send it to any of them."""
+def _check_api_keys(section: FileSection, groups: list[ServiceSpec]) -> None:
+    """Refuse groups with different API keys, since the router checks a key before it knows the request's model."""
     first, *others = groups
     for other in others:
-        pair_names = f"{first.name} and {other.name}"
-        if _model_names(first) != _model_names(other):
-            remedy = "give them the same `served_model_name`, or list only one model's groups here"
-            raise section.error("groups", f"{pair_names} serve different models: {remedy}")
         if first.option("--api-key-file") != other.option("--api-key-file"):
-            raise section.error("groups", f"{pair_names} take different API keys: give them the same `api_key_file`")
+            problem = f"{first.name} and {other.name} take different API keys"
+            raise section.error("groups", f"{problem}: give them the same `api_key_file`")
 
 
-def _model_names(group: ServiceSpec) -> tuple[str, ...]:
-    return given_names(group) or group.options["--target"]
+def _divide_by_model(groups: list[ServiceSpec]) -> tuple[tuple[str, ...], ...]:
+    """Return the names of each model's groups."""
+    groups_by_model = defaultdict(list)
+    for group in groups:
+        groups_by_model[given_names(group) or group.options["--target"]].append(group.name)
+    return tuple(map(tuple, groups_by_model.values()))
+
+
+def check_model_names(section: FileSection, cluster: ClusterSpec) -> None:
+    """Refuse two models that have a name in common, since a request could mean either."""
+    group_by_name: dict[str, str] = {}
+    for first_replica, *_ in cluster.routed_models:
+        group = first_replica.service.name
+        for name in RouterOffer.of(cluster, first_replica).names:
+            if (other_group := group_by_name.setdefault(name.casefold(), group)) != group:
+                problem = f"{other_group} and {group} serve different models, but both are named {name}"
+                remedy = "give them the same `served_model_name` to make them one model, or else different ones"
+                raise section.error("groups", f"{problem}: {remedy}")

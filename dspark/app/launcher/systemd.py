@@ -170,7 +170,8 @@ def _build_unit_lines(layout: ClusterLayout, replica: ReplicaSpec, rank: int, si
 
 def _advise(layout: ClusterLayout, replica: ReplicaSpec) -> ReplicaKvAdvice:
     """Tell a verifier behind the router which other replicas to ask for their context."""
-    verifiers = [other for other in layout.cluster.routed_replicas if other.service.kind == SPARK]
+    groups = layout.cluster.list_groups_of_model(replica.service)
+    verifiers = [other for group in groups if group.kind == SPARK for other in group.replicas]
     peers = [other for other in verifiers if other != replica] if replica in verifiers else []
     return ReplicaKvAdvice(peer_urls=tuple(map(layout.url, peers[:MAX_PEER_URLS])))
 

@@ -18,6 +18,7 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 
+from dspark.app.forwarding import model_choice
 from dspark.app.instances.served_models import UNAVAILABLE_CODE
 from dspark.app.multi_model.discovery import ModelDiscovery
 from dspark.app.multi_model.model_server import ModelServer
@@ -97,9 +98,7 @@ class ModelCatalog:
         if len(claimants) > 1:
             for model in claimants:
                 self._latest_versions.pop(model.name, None)
-            names = sorted({model.name for model in claimants})
-            remedy = f"give {' or '.join(names)}" if len(names) > 1 else "rename one of them on the server"
-            raise bad_request(f"{clip(name)!r} stands for several models; {remedy}", "model", "model_ambiguous")
+            raise model_choice.explain_ambiguity(name, (model.name for model in claimants))
         if servable:
             self._latest_versions[servable[0].name] = servable[0]
             self._remember_requested_name(name, servable[0])
@@ -107,7 +106,7 @@ class ModelCatalog:
         if loaded_model := await self._find_loaded_without_files(name, matches[0] if matches else None):
             self._latest_versions[loaded_model.name] = loaded_model
             return loaded_model
-        raise _explain_refusal(name, matches[0]) if matches else _explain_absence(name)
+        raise _explain_refusal(name, matches[0]) if matches else model_choice.explain_absence(name)
 
     async def look_up_for_request(self, name: str) -> OfferedModel:
         """Return the same as `look_up`, unless the disk hangs and a loaded model has exactly this name."""
@@ -199,11 +198,6 @@ def _order_for_listing(models: list[OfferedModel]) -> dict[str, OfferedModel]:
     servable = sorted((model for model in models if not model.is_refused), key=rank)
     name_counts = Counter(model.name for model in servable)
     return {model.name: model for model in servable if name_counts[model.name] == 1}
-
-
-def _explain_absence(name: str) -> ApiError:
-    remedy = "/v1/models lists the models of this server, which downloads none"
-    return ApiError(404, f"the model {clip(name)!r} does not exist; {remedy}", param="model", code="model_not_found")
 
 
 def _explain_refusal(name: str, model: OfferedModel) -> ApiError:

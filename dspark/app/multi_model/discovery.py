@@ -24,6 +24,7 @@ from contextlib import suppress
 from copy import replace
 from pathlib import Path
 
+from dspark.app.forwarding.model_choice import match_name
 from dspark.app.multi_model.folder_models import FolderModels
 from dspark.app.multi_model.model_stamps import ModelStamps
 from dspark.app.multi_model.offered_model import OfferedModel as OfferedModel
@@ -130,13 +131,7 @@ class ModelDiscovery:
         return any(model and model.name == name for model in (*folder_models, self._find_stored(name)))
 
     def _match_sections(self, name: str) -> list[ModelSection]:
-        """Return the sections that have this name or alias, in another letter case if none has it exactly."""
-        if exact_matches := [section for section in self.sections if name in (section.name, *section.aliases)]:
-            return exact_matches
-        folded_name = name.casefold()
-        return [
-            section for section in self.sections if folded_name in map(str.casefold, (section.name, *section.aliases))
-        ]
+        return match_name(name, self.sections, lambda section: (section.name, *section.aliases))
 
     def _find_among_sections(self, name: str, sections: Sequence[ModelSection]) -> list[OfferedModel]:
         """Return the sections' models that would accept this name if each were served alone."""

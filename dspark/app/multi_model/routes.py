@@ -7,7 +7,6 @@ as a *use* keeps its model from being evicted as idle. The routes' docstrings ar
 
 import asyncio
 import json
-import re
 from collections.abc import Callable, Coroutine
 from copy import replace
 from dataclasses import dataclass, field
@@ -20,6 +19,7 @@ from starlette.routing import Route
 from starlette.types import Receive, Scope, Send
 
 from dspark.app.forwarding import merged_metrics
+from dspark.app.forwarding.model_choice import read_name_in_path, require_name
 from dspark.app.instances import served_models
 from dspark.app.multi_model import descriptors, forwarding, metrics
 from dspark.app.multi_model.cards import FixedContexts, ModelCards, describe_status
@@ -37,7 +37,7 @@ from dspark_spark.http.openapi import ApiDocs
 from dspark_spark.http.settings import EndpointSettings
 from dspark_spark.http.shutdown import interrupt_at_shutdown
 from dspark_spark.monitoring.metrics import CONTENT_TYPE
-from dspark_spark.requests.errors import JSON_TYPE, ApiError, bad_request, clip, json_response, unavailable
+from dspark_spark.requests.errors import JSON_TYPE, ApiError, clip, json_response, unavailable
 
 PROBE_TIMEOUT_S = 1.0
 """The longest wait for a model server's /ready. It is shorter than the timeout of `dspark status`."""
@@ -51,8 +51,6 @@ _COMPUTING_PATHS = (
 )
 """The routes whose requests may take long. Other requests must not queue behind them for a socket."""
 _POST_PATHS = (*_COMPUTING_PATHS, "/v1/messages/count_tokens", "/tokenize", "/detokenize")
-_COLLAPSED_SCHEME = re.compile(r"^(https?|hf):/(?!/)")
-"""The start of a model's address in a path, which has lost a slash since repeated slashes are merged."""
 _AUTOLOAD_VALUES = {"true": True, "1": True, "false": False, "0": False}
 
 
@@ -111,7 +109,7 @@ class _GatewayRoutes:
     async def forward_post(self, request: Request) -> Response:
         """Ask the model that the body's `model` names, and load it first if necessary."""
         body, fields = await read_json(request, self.settings.max_body_bytes, MediaHandling.KEPT)
-        name = _require_name(request, fields.get("model"))
+        name = require_name(request, fields.get("model"))
         del fields  # a long prompt would be held twice during the lookup
         model = await self.catalog.look_up_for_request(name)
         _check_route(request, model)
@@ -119,7 +117,7 @@ class _GatewayRoutes:
 
     async def forward_get(self, request: Request) -> Response:
         """Describe the model that `?model=` names. That is no use of it, and loads it only if it has never run."""
-        name = _require_name(request)
+        name = require_name(request)
         autoload = _read_autoload(request)
         model = await self.catalog.look_up_for_request(name)
         _check_route(request, model)
@@ -136,7 +134,7 @@ class _GatewayRoutes:
 
     async def forward_if_loaded(self, request: Request) -> Response:
         """Ask the model that `?model=` names. Monitors poll these routes, so that does not count as a use."""
-        name = _require_name(request)
+        name = require_name(request)
         try:
             server = self.catalog.find_server(await self.catalog.look_up_for_request(name))
         except ApiError:  # a probe gets one status for every reason
@@ -148,7 +146,7 @@ class _GatewayRoutes:
     async def unload(self, request: Request) -> Response:
         """Unload the model that the body's `model` names, once its running requests have finished."""
         _, fields = await read_json(request, self.settings.max_body_bytes, MediaHandling.NONE)
-        name = _require_name(request, fields.get("model"))
+        name = require_name(request, fields.get("model"))
         # A loaded model's name may have become ambiguous on the disk.
         model = self.catalog.find_loaded(name) or await self.catalog.look_up_for_request(name)
         access_record(request.scope)["model"] = model.name
@@ -169,8 +167,7 @@ class _GatewayRoutes:
 
     async def model(self, request: Request) -> Response:
         """Describe one model without loading it."""
-        name = _COLLAPSED_SCHEME.sub(r"\1://", request.path_params["model_id"])
-        return json_response(self.cards.describe(await self.catalog.look_up(name)))
+        return json_response(self.cards.describe(await self.catalog.look_up(read_name_in_path(request))))
 
     async def health(self, request: Request) -> Response:
         """Answer 200 while the server runs."""
@@ -193,7 +190,8 @@ class _GatewayRoutes:
         if "model" in request.query_params:
             return await self.forward_if_loaded(request)
         texts = await self._fetch_from_loaded("/metrics", SCRAPE_TIMEOUT_S)
-        text = await asyncio.to_thread(merged_metrics.render, metrics.describe_pool(self.pool), metrics.LABEL, texts)
+        pages = [({metrics.LABEL: name}, text) for name, text in texts.items()]
+        text = await asyncio.to_thread(merged_metrics.render, metrics.describe_pool(self.pool), pages)
         return Response(text, headers={"content-type": CONTENT_TYPE})
 
     async def version(self, request: Request) -> Response:
@@ -244,12 +242,3 @@ def _check_route(request: Request, model: OfferedModel) -> None:
 def _read_autoload(request: Request) -> bool | None:
     """Return llama-server's query parameter `autoload`, or None if the request does not set it."""
     return _AUTOLOAD_VALUES.get(request.query_params.get("autoload", "").lower())
-
-
-def _require_name(request: Request, name_in_body: object = None) -> str:
-    name = name_in_body or request.query_params.get("model")
-    if not name or not isinstance(name, str):
-        place = "`model`" if request.method == "POST" else "?model=NAME"
-        message = f"this server has several models; give one of the names in /v1/models as {place}"
-        raise bad_request(message, "model", "model_required")
-    return name

@@ -54,6 +54,20 @@ class RouterStatus(TypedDict):
     waiting_requests: int
 
 
+class RoutedModel(TypedDict):
+    """One of a router's several models. A router that is told of none sends any request to any replica."""
+
+    names: list[str]
+    """The names by which requests choose it, the main name first."""
+    urls: list[str]
+    """The URLs of its replicas, or of the Kubernetes Services that list them."""
+
+
+def model_arguments(models: Iterable[RoutedModel]) -> list[str]:
+    """Return the options that tell a starting router of its models."""
+    return [f"--model={json.dumps(model, separators=(',', ':'))}" for model in models]
+
+
 def arguments(folder: str, host: str, port: int, replicas: Mapping[int, str]) -> list[str]:
     """Return what follows `python -m` in the command of a router. `replicas` maps backend ids to URLs."""
     backends = [f"--replica={backend_id}={url}" for backend_id, url in replicas.items()]
@@ -65,9 +79,9 @@ def as_dspark_url(http_url: str) -> str:
     return DSPARK_SCHEME + http_url.removeprefix("http")
 
 
-def set_replicas(folder: str, replicas: Iterable[tuple[int, str]]) -> RouterStatus:
+def set_replicas(folder: str, replicas: Iterable[tuple[int, str]], models: Iterable[RoutedModel] = ()) -> RouterStatus:
     """Send new requests to exactly these (backend id, URL) pairs. Running requests continue. Raises OSError."""
-    return cast(RouterStatus, _call(folder, call="set_replicas", replicas=list(replicas))[0])
+    return cast(RouterStatus, _call(folder, call="set_replicas", replicas=list(replicas), models=list(models))[0])
 
 
 def read_status(folder: str) -> RouterStatus:

@@ -14,12 +14,12 @@ from contextlib import closing, suppress
 from pathlib import Path
 
 from dspark.app.router import control
-from dspark.app.router.fleet import ReplicaFleet
+from dspark.app.router.models import RouterModels
 
 _SOCKET_CHECK_INTERVAL_S = 1.0
 
 
-async def serve(folder: str, fleet: ReplicaFleet, listeners: Sequence[socket.socket]) -> asyncio.Task[None]:
+async def serve(folder: str, models: RouterModels, listeners: Sequence[socket.socket]) -> asyncio.Task[None]:
     """Listen on the control socket in `folder`, in place of any earlier router, until the returned task is cancelled.
 
     `listeners` are the router's listening sockets, which a successor inherits. Raises OSError.
@@ -30,13 +30,13 @@ async def serve(folder: str, fleet: ReplicaFleet, listeners: Sequence[socket.soc
         with closing(writer), suppress(OSError, ValueError):  # the caller has left
             request = json.loads(await asyncio.wait_for(reader.readline(), control.TIMEOUT_S))
             if request["call"] == "set_replicas":
-                fleet.set_replicas(request["replicas"])
-            result: object = os.getpid() if request["call"] == "pid" else fleet.describe()
+                models.set_replicas(request["replicas"], request.get("models", ()))
+            result: object = os.getpid() if request["call"] == "pid" else models.describe()
             if request["call"] == "hand_over":
                 with socket.socket(fileno=os.dup(writer.get_extra_info("socket").fileno())) as connection:
                     connection.setblocking(False)
                     socket.send_fds(connection, [b" "], [listener.fileno() for listener in listeners])
-                result = list(fleet.scheduler.homes.items())
+                result = list(models.resources.homes.items())
             writer.write(json.dumps(result).encode())
             await writer.drain()
 

@@ -8,14 +8,20 @@ from collections.abc import Sequence
 from pathlib import Path
 from urllib.parse import urlsplit
 
-from dspark.app.router.fleet import ReplicaFleet
+from dspark.app.router.control import RoutedModel
+from dspark.app.router.models import RouterModels
 from dspark_proto.transports.endpoint import Address
 
 INTERVAL_S = 1.0
 
 
-async def follow_services(fleet: ReplicaFleet, service_urls: Sequence[str], family: socket.AddressFamily) -> None:
-    """Keep the `fleet`'s replicas equal to the pods of these Services (SCHEME://SERVICE.NAMESPACE:PORT) forever."""
+async def follow_services(
+    router: RouterModels, service_urls: Sequence[str], models: Sequence[RoutedModel], family: socket.AddressFamily
+) -> None:
+    """Keep the router's replicas equal to the pods of these Services (SCHEME://SERVICE.NAMESPACE:PORT) forever.
+
+    The `urls` of the `models` are those of their Services.
+    """
     domain = _read_cluster_domain()
     urls_by_service: dict[str, list[str]] = {}
     backend_id_by_url: dict[str, int] = {}
@@ -29,7 +35,14 @@ async def follow_services(fleet: ReplicaFleet, service_urls: Sequence[str], fami
         taken_ids = set(backend_id_by_url.values())
         free_ids = (backend_id for backend_id in itertools.count() if backend_id not in taken_ids)
         backend_id_by_url |= {url: next(free_ids) for url in urls if url not in backend_id_by_url}
-        fleet.set_replicas((backend_id, url) for url, backend_id in backend_id_by_url.items())
+        models_with_pods = [
+            RoutedModel(
+                names=model["names"],
+                urls=[url for service_url in model["urls"] for url in urls_by_service.get(service_url, ())],
+            )
+            for model in models
+        ]
+        router.set_replicas(((backend_id, url) for url, backend_id in backend_id_by_url.items()), models_with_pods)
         await asyncio.sleep(INTERVAL_S)
 
 

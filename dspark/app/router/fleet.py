@@ -1,4 +1,4 @@
-"""Connects the router's scheduler, which does no I/O, to the real replicas.
+"""Connects a model's scheduler, which does no I/O, to that model's real replicas, its *fleet*.
 
 The fleet polls each replica for a load *report*, and wakes a request when the scheduler gives it a slot.
 A *ticket* is a request's entry in the scheduler, and a *slot* is the room for one running request in a replica.
@@ -7,23 +7,21 @@ A stream's *journal* is the record of its progress, with which the stream can *m
 
 import asyncio
 import logging
-import secrets
-from collections.abc import Iterable
-from copy import replace
-from dataclasses import dataclass
+import ssl
+from collections import OrderedDict
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, field
+from typing import Any
 
 import msgspec
 
 from dspark.app.forwarding.exchange import LOCAL_SHORTAGES
-from dspark.app.router.control import BackendStatus, RouterStatus
+from dspark.app.router.checkpoint_tracker import CheckpointTracker
 from dspark.app.router.metrics import RouterMetrics
-from dspark.app.router.model_vote import ServedModel
 from dspark.app.router.replica_link import ReplicaLink, UnreachableError
-from dspark.app.router.scheduler import LoadReport, ReplicaState, RouterScheduler, RoutingTicket
+from dspark.app.router.reports import ReplicaReporter
+from dspark.app.router.scheduler import ReplicaState, RouterScheduler, RoutingTicket
 from dspark.app.router.stream_journal import JournalBudget
-from dspark.models.identity import ModelIdentity
-from dspark_proto.transports.secret_keys import tls_context
-from dspark_spark.requests import router_protocol
 
 logger = logging.getLogger(__name__)
 
@@ -49,39 +47,53 @@ class RouterTiming:
     """The interval between the SSE comments that a client gets while its stream has no replica."""
 
 
-class _ReadyAnswer(msgspec.Struct):
-    """The fields of a replica's /ready. `cluster_target` is set only if the router must compare its model."""
+@dataclass(slots=True)
+class FleetResources:
+    """What the fleets of a router's models share."""
 
-    engine: dict[str, object]
-    cluster_target: str | None = None  # the model's name or path in the cluster file
-    identity_options: dict[str, str] = {}
-    started: int = 0  # in Unix seconds
-
-    def as_report(self) -> LoadReport:
-        """Return the load and the model. Raises msgspec.DecodeError."""
-        load = msgspec.convert(self.engine.get("load", {}), LoadReport)
-        if self.cluster_target is None:
-            return load
-        identity = ModelIdentity.from_facts(self.engine)
-        return replace(load, model=ServedModel(self.cluster_target, identity, self.started, self.identity_options))
+    router_id: str
+    secret: str = field(repr=False)
+    tls: ssl.SSLContext
+    timing: RouterTiming
+    moves_streams: bool
+    metrics: RouterMetrics
+    journal_budget: JournalBudget
+    homes: OrderedDict[int, str]
+    """The URL of each conversation's replica."""
+    replica_count: int = 0
 
 
 class ReplicaFleet:
-    """The scheduler, replica links and metrics that a router's requests share. Only its event loop may use it."""
+    """The scheduler and the replica links that the requests for one model share."""
 
-    def __init__(self, secret: str, *, moves_streams: bool = True, timing: RouterTiming | None = None) -> None:
-        self.timing = timing or RouterTiming()
-        self.moves_streams = moves_streams
-        self.scheduler = RouterScheduler(self._wake)
-        self.metrics = RouterMetrics(self.scheduler)
-        self.journal_budget = JournalBudget()
-        self._router_id = secrets.token_hex(8)
-        self._secret = secret
-        self._tls = tls_context(secret.encode(), "tls router", is_server=False)
+    def __init__(self, resources: FleetResources) -> None:
+        self.timing = resources.timing
+        self.moves_streams = resources.moves_streams
+        self.metrics = resources.metrics
+        self.journal_budget = resources.journal_budget
+        self.scheduler = RouterScheduler(self._wake, homes=resources.homes)
+        self.names: Sequence[str] = ()
+        """The names that the router has been given for the model. The only model of a router has none."""
+        self.spellings: frozenset[str] = frozenset()
+        """The case-folded names that a replica has last reported. They stay while all replicas are down."""
+        self.has_language_model = False
+        self.last_cards: list[dict[str, Any]] = []
+        """What a replica has last listed in /v1/models."""
+        self.checkpoints = CheckpointTracker()
+        self._resources = resources
         self._links: dict[str, ReplicaLink] = {}
         self._poll_tasks: dict[str, asyncio.Task[None]] = {}
         self._first_reports: dict[str, asyncio.Event] = {}
         self._placements: dict[RoutingTicket, asyncio.Future[ReplicaLink]] = {}
+
+    @property
+    def name(self) -> str:
+        """The model's main name, or "" for the only model of a router."""
+        return self.names[0] if self.names else ""
+
+    @property
+    def is_up(self) -> bool:
+        return self.scheduler.count_ready_replicas() > 0
 
     def set_replicas(self, backends: Iterable[tuple[int, str]]) -> None:
         """Send new requests only to these (backend id, URL) pairs. Running requests are not disturbed."""
@@ -91,8 +103,9 @@ class ReplicaFleet:
             self._poll_tasks.pop(url).cancel()
             self._first_reports.pop(url).set()
             self._links.pop(url).close()
+            self.checkpoints.forget(url)
         for url in listed_replicas.keys() - self._links.keys():
-            self._links[url] = ReplicaLink(url, self._secret, self._tls)
+            self._links[url] = ReplicaLink(url, self._resources.secret, self._resources.tls)
             self._first_reports[url] = asyncio.Event()
             self._poll_tasks[url] = asyncio.create_task(self._poll_reports(listed_replicas[url]))
 
@@ -105,17 +118,6 @@ class ReplicaFleet:
         """Return the link to each replica that is up, by backend id."""
         up_replicas = [replica for replica in self.scheduler.replicas.values() if replica.is_up]
         return {replica.backend_id: self._links[replica.url] for replica in up_replicas}
-
-    def describe(self) -> RouterStatus:
-        """Return each backend's state and open requests, and the queue's length."""
-        backends: dict[int, BackendStatus] = {}
-        for replica in self.scheduler.replicas.values():  # a draining replica and its replacement may share an id
-            empty_status = BackendStatus(backend_id=replica.backend_id, is_up=False, open_requests=0)
-            status = backends.setdefault(replica.backend_id, empty_status)
-            status["is_up"] |= replica.is_up
-            status["open_requests"] += replica.open_requests
-        sorted_backends = [backends[backend_id] for backend_id in sorted(backends)]
-        return RouterStatus(backends=sorted_backends, waiting_requests=len(self.scheduler.queue))
 
     def submit(self, ticket: RoutingTicket) -> asyncio.Future[ReplicaLink]:
         """Queue a ticket, and return a future of the link to its replica. The caller must call `release` later."""
@@ -135,28 +137,15 @@ class ReplicaFleet:
     def _wake(self, ticket: RoutingTicket) -> None:
         assert ticket.replica is not None
         self._placements.pop(ticket).set_result(self._links[ticket.replica.url])
-        if ticket.slots > 0:  # a request that generates nothing takes no slot, and never waits for one
+        if ticket.sequences > 0:  # a request that generates nothing takes no slot, and never waits for one
             self.metrics.queue_time.observe(self.scheduler.clock() - ticket.submitted_s)
 
     async def _poll_reports(self, replica: ReplicaState) -> None:
         """Give the scheduler the replica's report at each interval, or None if it is down, and log each change."""
-        link = self._links[replica.url]
+        reporter = ReplicaReporter(self._links[replica.url], self.timing.report_timeout_s, self.checkpoints)
         logged_problem = None
-        report: LoadReport | None
         while True:
-            try:
-                report = await self._fetch_report(link)
-                problem = None
-            except (OSError, msgspec.DecodeError) as error:
-                is_router_fault = isinstance(error, OSError) and error.errno in LOCAL_SHORTAGES
-                report = replica.report if is_router_fault else None
-                problem = str(error) or f"it has not answered for {self.timing.report_timeout_s:g} s"
-                link.close_idle()  # the replica's machine may have restarted, which breaks the idle connections
-                cause = error.__cause__ if isinstance(error, UnreachableError) else error
-                is_frozen = isinstance(cause, TimeoutError)
-                if is_frozen and self.scheduler.has_candidate(RoutingTicket(excluded_urls=frozenset({replica.url}))):
-                    link.abort_unanswered()  # so that the unanswered requests are resent to another replica
-            self.scheduler.record_report(replica, report)
+            problem = await self._poll_once(replica, reporter)
             if part := replica.outvoted_part:
                 problem = f"its {part.title} differ from the other replicas': restart it with their {part.files}"
             if problem != logged_problem:
@@ -164,14 +153,33 @@ class ReplicaFleet:
                 logger.info("replica %d at %s %s", replica.backend_id, replica.url, state)
                 logged_problem = problem
             self._first_reports[replica.url].set()
-            await asyncio.sleep(max(self.timing.report_interval_s, len(self._links) / _MAX_REPORTS_PER_S))
+            await asyncio.sleep(max(self.timing.report_interval_s, self._resources.replica_count / _MAX_REPORTS_PER_S))
 
-    async def _fetch_report(self, link: ReplicaLink) -> LoadReport:
-        """Ask a replica for its load, and tell it its share of the queue, since autoscalers read only replicas."""
-        route = "/ready" if link.is_dspark else "/health"
+    async def _poll_once(self, replica: ReplicaState, reporter: ReplicaReporter) -> str | None:
+        """Record one report of a replica, and return why it gets no requests, if it gets none."""
+        link = self._links[replica.url]
         queued_per_replica = len(self.scheduler.queue) / max(1, self.scheduler.count_ready_replicas())
-        headers = [(router_protocol.QUEUE_HEADER, f"{self._router_id} {queued_per_replica}".encode())]
-        status, body = await link.fetch(route.encode(), headers, self.timing.report_timeout_s)
-        if status != 200:
-            raise ConnectionError(f"it answers {route} with status {status}")
-        return msgspec.json.decode(body, type=_ReadyAnswer).as_report() if link.is_dspark else LoadReport()
+        try:
+            report = await reporter.fetch(f"{self._resources.router_id} {queued_per_replica}".encode())
+        except (OSError, msgspec.DecodeError) as error:
+            link.close_idle()  # the replica's machine may have restarted, which breaks the idle connections
+            cause = error.__cause__ if isinstance(error, UnreachableError) else error
+            if isinstance(cause, TimeoutError) and self._has_other_replica(replica):
+                link.abort_unanswered()  # so that the unanswered requests are resent to another replica
+            is_router_fault = isinstance(error, OSError) and error.errno in LOCAL_SHORTAGES
+            self.scheduler.record_report(replica, replica.report if is_router_fault else None)
+            return str(error) or f"it has not answered for {self.timing.report_timeout_s:g} s"
+        # The last replica keeps its requests, since its engine may only be slow.
+        if report.is_stalled and self._has_other_replica(replica):
+            link.abort_unanswered()
+            self.scheduler.record_report(replica, None)
+            return "its engine does not respond"
+        self.scheduler.record_report(replica, report)
+        self.spellings = report.spellings or self.spellings
+        self.has_language_model |= report.is_language_model
+        return None
+
+    def _has_other_replica(self, replica: ReplicaState) -> bool:
+        """Return whether another replica is up, and its engine responds."""
+        others = (other for other in self.scheduler.replicas.values() if other is not replica and other.is_up)
+        return any(other.report and not other.report.is_stalled for other in others)

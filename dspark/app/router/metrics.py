@@ -4,11 +4,12 @@ The router *moves* a stream whose replica is lost: another replica continues it 
 *journal*. A stream is *unmovable* if its replica sends no journal, or if the journal has grown too large.
 """
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable, Mapping
 from enum import StrEnum, auto
 
-from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram, disable_created_metrics, generate_latest
+from prometheus_client import CollectorRegistry, Counter, Histogram, disable_created_metrics, generate_latest
 from prometheus_client.core import Metric
+from prometheus_client.registry import Collector
 
 from dspark.app.router.scheduler import RouterScheduler
 
@@ -46,15 +47,32 @@ class UnmovableReason(StrEnum):
     TOO_LARGE = auto()
 
 
+def label_model(name: str) -> dict[str, str]:
+    """Return the labels of a model's series. The only model of a router has no name, and no label."""
+    return {"model": name} if name else {}
+
+
+class _SchedulerGauges(Collector):
+    """The ready replicas and the queue of each model. `list_schedulers` returns its scheduler by its name."""
+
+    def __init__(self, list_schedulers: Callable[[], Mapping[str, RouterScheduler]]) -> None:
+        self._list_schedulers = list_schedulers
+
+    def collect(self) -> Iterable[Metric]:
+        ready = Metric(f"{_PREFIX}replicas_ready", "Replicas that get requests", "gauge")
+        waiting = Metric(f"{_PREFIX}requests_waiting", "Requests in the router's queue", "gauge")
+        for name, scheduler in self._list_schedulers().items():
+            ready.add_sample(ready.name, label_model(name), scheduler.count_ready_replicas())
+            waiting.add_sample(waiting.name, label_model(name), len(scheduler.queue))
+        return ready, waiting
+
+
 class RouterMetrics:
     """The router's metrics. Every series starts at 0, or Prometheus would miss its first increase."""
 
-    def __init__(self, scheduler: RouterScheduler) -> None:
+    def __init__(self, list_schedulers: Callable[[], Mapping[str, RouterScheduler]]) -> None:
         self._registry = CollectorRegistry()
-        ready_gauge = Gauge(f"{_PREFIX}replicas_ready", "Replicas that get requests", registry=self._registry)
-        ready_gauge.set_function(scheduler.count_ready_replicas)
-        waiting_gauge = Gauge(f"{_PREFIX}requests_waiting", "Requests in the router's queue", registry=self._registry)
-        waiting_gauge.set_function(lambda: len(scheduler.queue))
+        self._registry.register(_SchedulerGauges(list_schedulers))
         self._responses = self._make_counter(
             "responses", "Answers by their class of status", "code", ("2xx", "4xx", "5xx")
         )

@@ -1,4 +1,4 @@
-"""The process of the router, which balances requests over the replicas of a model server.
+"""The process of the router, which balances requests over the replicas of its models.
 
 It runs as `python -m dspark.app.router.program`. The first SIGTERM drains it, and the second ends it.
 With `--take-over`, it replaces a running router without closing the port, as `control.py` describes.
@@ -8,6 +8,7 @@ To *move* a stream is to continue it on another replica.
 import argparse
 import asyncio
 import ipaddress
+import json
 import os
 import socket
 import sys
@@ -18,7 +19,7 @@ import uvicorn
 
 from dspark import system
 from dspark.app.router import control, control_server, discovery, routes, tls
-from dspark.app.router.fleet import ReplicaFleet
+from dspark.app.router.models import RouterModels
 from dspark.app.serving import ports
 from dspark.errors import UserError
 from dspark.process.access.api_keys import read_key_variable
@@ -46,6 +47,7 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("--port", type=int, required=True)
     parser.add_argument("--replica", action="append", default=[], metavar="BACKEND_ID=URL")
     parser.add_argument("--service", action="append", default=[], metavar="SCHEME://SERVICE.NAMESPACE:PORT")
+    parser.add_argument("--model", action="append", default=[], type=json.loads, help="a `control.RoutedModel`")
     parser.add_argument("--take-over", action="store_true", help="get the sockets of the router in the same folder")
     parser.add_argument("--no-move-streams", dest="moves_streams", action="store_false")
     parser.add_argument("--tls-certificate")
@@ -84,12 +86,12 @@ def _read_settings(args: argparse.Namespace, listeners: list[socket.socket]) -> 
     return EndpointSettings(http, is_loopback=is_loopback)
 
 
-def _open_ports(args: argparse.Namespace, fleet: ReplicaFleet) -> tuple[list[socket.socket], list[socket.socket]]:
+def _open_ports(args: argparse.Namespace, models: RouterModels) -> tuple[list[socket.socket], list[socket.socket]]:
     """Return the sockets of the endpoint and of the metrics. Raises UserError or OSError."""
     inherited_listeners: list[socket.socket] = []
     if args.take_over:
         inherited_listeners, url_by_conversation = control.take_over(args.folder)
-        fleet.scheduler.homes.update(url_by_conversation)
+        models.resources.homes.update(url_by_conversation)
     elif pid := control.find_pid(args.folder):
         raise UserError(f"a router already runs in {args.folder}, as process {pid}: stop it first")
 
@@ -105,11 +107,11 @@ def _open_ports(args: argparse.Namespace, fleet: ReplicaFleet) -> tuple[list[soc
     return listeners, metrics_listeners
 
 
-def _make_server(args: argparse.Namespace, fleet: ReplicaFleet, settings: EndpointSettings) -> EndpointServer:
+def _make_server(args: argparse.Namespace, models: RouterModels, settings: EndpointSettings) -> EndpointServer:
     # Each request also has a connection to a replica.
     max_connections = choose_max_connections(args.max_requests, files_per_connection=2)
     return EndpointServer(
-        routes.build_app(fleet, settings),
+        routes.build_app(models, settings),
         args.host,
         args.port,
         drain_s=args.shutdown_timeout,
@@ -131,22 +133,23 @@ async def _keep_trimming_heap() -> None:
 
 async def _serve(args: argparse.Namespace, secret: str) -> None:
     loop = asyncio.get_running_loop()
-    fleet = ReplicaFleet(secret, moves_streams=args.moves_streams)
-    listeners, metrics_listeners = _open_ports(args, fleet)
+    models = RouterModels(secret, moves_streams=args.moves_streams)
+    listeners, metrics_listeners = _open_ports(args, models)
     settings = _read_settings(args, listeners)
-    server = _make_server(args, fleet, settings)
-    fleet.set_replicas((int(backend_id), url) for backend_id, url in (word.split("=", 1) for word in args.replica))
-    await asyncio.wait([asyncio.create_task(fleet.wait_for_reports())], timeout=FIRST_REPORTS_TIMEOUT_S)
+    server = _make_server(args, models, settings)
+    backends = [(int(backend_id), url) for backend_id, url in (word.split("=", 1) for word in args.replica)]
+    models.set_replicas(backends, args.model)
+    await asyncio.wait([asyncio.create_task(models.wait_for_reports())], timeout=FIRST_REPORTS_TIMEOUT_S)
 
     with ExitStack() as until_signal, event_loop_watch.exiting_if_hung(), garbage.freeze_existing_objects():
-        metrics_app = routes.build_metrics_app(fleet, Path(args.folder), settings)
+        metrics_app = routes.build_metrics_app(models, Path(args.folder), settings)
         metrics_server = EndpointServer(metrics_app, args.host, args.metrics_port, limits=_METRICS_LIMITS)
         for listener in metrics_listeners:
             until_signal.callback((await loop.create_server(metrics_server.make_connection, sock=listener)).close)
         for listener in listeners:  # a supervisor announces the endpoint as soon as the control socket answers
             listener.listen(server.config.backlog)
-        until_signal.callback((await control_server.serve(args.folder, fleet, listeners + metrics_listeners)).cancel)
-        until_signal.callback(fleet.scheduler.stop_queueing)
+        until_signal.callback((await control_server.serve(args.folder, models, listeners + metrics_listeners)).cancel)
+        until_signal.callback(models.stop_queueing)
         until_signal.callback(loop.create_task(_keep_trimming_heap()).cancel)
 
         def begin_drain() -> None:
@@ -159,7 +162,8 @@ async def _serve(args: argparse.Namespace, secret: str) -> None:
         link.send(link.ChildEvent.READY)
         discovery_task = None
         if args.service:
-            discovery_task = loop.create_task(discovery.follow_services(fleet, args.service, listeners[0].family))
+            following = discovery.follow_services(models, args.service, args.model, listeners[0].family)
+            discovery_task = loop.create_task(following)
         await server.serve(listeners)
         if discovery_task is not None:
             discovery_task.cancel()

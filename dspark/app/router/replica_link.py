@@ -5,24 +5,29 @@ the network nor another user who takes a dead replica's port gets a prompt or a 
 """
 
 import asyncio
-import socket
 import ssl
+import time
 from collections.abc import Sequence
 from typing import cast
 from urllib.parse import urlsplit
 
 from dspark.app.forwarding.exchange import ForwardedExchange, Headers
 from dspark.app.router.control import DSPARK_SCHEME
+from dspark.process.http_client import detect_lost_host
 from dspark_spark.requests import router_protocol
 
 CONNECT_TIMEOUT_S = 10.0
 MAX_IDLE_CONNECTIONS = 32
-_LOST_HOST_OPTIONS = {"TCP_KEEPIDLE": 5, "TCP_KEEPINTVL": 2, "TCP_KEEPCNT": 5, "TCP_USER_TIMEOUT": 15_000}
-"""A host that loses power sends no TCP reset. These socket options, if available, end its connections after 15 s."""
+MAX_CROSSING_S = 2.0
+"""The time after a request within which the end of its connection may have been on its way before the request."""
 
 
 class UnreachableError(OSError):
     """No connection could be made, so the replica has seen nothing of the request."""
+
+
+class _SilentCloseError(ConnectionError):
+    """The replica has closed the connection before any byte of an answer."""
 
 
 class ReplicaLink:
@@ -30,6 +35,7 @@ class ReplicaLink:
 
     def __init__(self, url: str, secret: str, tls: ssl.SSLContext) -> None:
         parts = urlsplit(url)
+        self.url = url
         self.is_dspark = parts.scheme == DSPARK_SCHEME
         self._host = parts.hostname or ""
         self._port = parts.port or 80
@@ -47,15 +53,41 @@ class ReplicaLink:
         headers = [*headers, *self._secret_headers, (b"content-length", b"%d" % sum(map(len, body)))]
         if all(name != b"host" for name, _ in headers):
             headers.append(self._host_header)
-        exchange = self._take_idle() or await self._connect()
+        exchange = self._take_idle()
+        if exchange is None:
+            return await self._send_on(await self._connect(), method, target, headers, body)
+        sent_s = time.monotonic()
+        try:
+            return await self._send_on(exchange, method, target, headers, body)
+        except _SilentCloseError:
+            if time.monotonic() - sent_s > MAX_CROSSING_S:
+                raise
+        # A server may close an idle connection at any time. That is a crash only if it takes no new connection either.
+        try:
+            exchange = await self._connect()
+        except UnreachableError as error:
+            raise ConnectionError(*error.args) from error  # it may have seen the request
+        return await self._send_on(exchange, method, target, headers, body)
+
+    async def _send_on(
+        self,
+        exchange: ForwardedExchange,
+        method: str,
+        target: bytes,
+        headers: Headers,
+        body: Sequence[bytes | memoryview],
+    ) -> ForwardedExchange:
         self._unanswered_exchanges.add(exchange)
         try:
             exchange.write_head(method, target, headers)
             for piece in body:
                 await exchange.write(piece)
             await exchange.wait_for_answer()
-        except BaseException:
+        except BaseException as error:
+            is_silent_close = isinstance(error, ConnectionError) and exchange.is_closed_in_silence
             exchange.close()
+            if is_silent_close:
+                raise _SilentCloseError(*error.args) from None
             raise
         finally:
             self._unanswered_exchanges.remove(exchange)
@@ -103,7 +135,7 @@ class ReplicaLink:
                 loop = asyncio.get_running_loop()
                 _, exchange = await loop.create_connection(ForwardedExchange, self._host, self._port)
                 try:
-                    _detect_lost_host(exchange.transport.get_extra_info("socket"))
+                    detect_lost_host(exchange.transport.get_extra_info("socket"))
                     return await self._start_tls(exchange) if self.is_dspark else exchange
                 except BaseException:
                     exchange.close()
@@ -121,10 +153,3 @@ class ReplicaLink:
         loop = asyncio.get_running_loop()
         transport = await loop.start_tls(plaintext_exchange.transport, plaintext_exchange, self._tls)
         return ForwardedExchange.on(cast(asyncio.Transport, transport))
-
-
-def _detect_lost_host(connection: socket.socket) -> None:
-    connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-    for name, value in _LOST_HOST_OPTIONS.items():
-        if hasattr(socket, name):
-            connection.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)

@@ -72,7 +72,7 @@ class RoutedRequest(Response):
 
     async def _answer(self) -> None:
         search = ReplicaSearch(self._fleet, self._request)
-        validation = self._check_while_queued(search) if self._request.ticket.slots else None
+        validation = self._check_while_queued(search) if self._request.ticket.sequences else None
         search_result = await self._client.wait_for(search, rival=validation)
         if isinstance(search_result, Response):
             await search_result(self._scope, self._client.receive, self._client.send)

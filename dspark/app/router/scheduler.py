@@ -2,6 +2,7 @@
 
 A *slot* is the room for one running request in a replica. A *moved* stream has lost its replica, and needs another.
 
+- A request waits only for the slots of its own size class, as `dspark_spark.engine.turns` describes.
 - The queue is in the order of priority, then moved streams, then arrival.
 - A request takes the replica with the smallest share of its slots in use. A replica with a full KV cache comes last.
 - The engine preempts a request of a lower priority, so that request's slot counts as free.
@@ -13,12 +14,13 @@ A *slot* is the room for one running request in a replica. A *moved* stream has 
 import bisect
 import math
 import time
-from collections import Counter, OrderedDict, deque
+from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 
 from dspark.app.router.model_vote import ServedModel, find_outvoted
 from dspark.models.identity import IdentityPart
+from dspark_spark.engine import turns
 
 MAX_WAIT_S = 240.0
 """The wait after which a request enters a replica's own queue. Only a replica can send heartbeat events, and the idle
@@ -43,14 +45,19 @@ class LoadReport:
     prefill_s_per_token: float = 0.0
     model: ServedModel | None = None
     """The replica's model, or None if the router need not compare it."""
+    spellings: frozenset[str] = frozenset()
+    """All names that it accepts for its model, case-folded."""
+    is_language_model: bool = False
+    is_stalled: bool = False
+    """Whether its server answers, but its engine does not. The engine may hang, or only be in a very long step."""
 
 
 @dataclass(eq=False, slots=True)
 class RoutingTicket:
     """A request's entry in the scheduler: what it needs, and once it is placed, its `replica`."""
 
-    slots: int = 0
-    """The slots that it takes. A request that generates nothing takes none, and never waits for one."""
+    sequences: int = 0
+    """Its choices, prompts or documents. A request that generates nothing has none, and never waits for a slot."""
     priority: int = 0
     """A smaller number is served first."""
     conversation: int | None = None
@@ -69,6 +76,12 @@ class RoutingTicket:
     passed_over_s: float | None = None
     """When it first declined a free slot in order to wait for its home."""
     replica: ReplicaState | None = None
+    slots: int = 0
+    """The slots that it holds at its `replica`."""
+
+    @property
+    def size_class(self) -> int:
+        return turns.find_size_class(self.sequences)
 
 
 @dataclass(eq=False, slots=True)
@@ -85,8 +98,8 @@ class ReplicaState:
     outvoted_part: IdentityPart | None = None
     """The part of its model that differs from the majority's among its target's replicas, if any does."""
     open_requests: int = 0
-    slots_by_priority: Counter[int] = field(default_factory=Counter)
-    """The slots that this router has given out."""
+    given_slots: Counter[tuple[int, int]] = field(default_factory=Counter)
+    """The slots that this router has given out, by the priority and the size class of their requests."""
     last_used_s: float = -math.inf
     """When it last got a request that generates. Equal replicas take turns, so that all prefix caches fill."""
     foreign_slots: int = 0
@@ -98,16 +111,22 @@ class ReplicaState:
     def is_up(self) -> bool:
         return self.is_listed and self.report is not None and self.outvoted_part is None
 
-    def count_used_slots(self, priority: float = math.inf) -> int:
-        """Return the slots that a request of this priority cannot take."""
-        return self.foreign_slots + sum(
-            count for slot_priority, count in self.slots_by_priority.items() if slot_priority <= priority
-        )
+    @property
+    def used_slots(self) -> int:
+        return self.foreign_slots + self.given_slots.total()
 
-    def has_room(self, priority: int) -> bool:
-        """Return whether a request of this priority finds a free slot. The replica must be up."""
+    def has_room(self, ticket: RoutingTicket) -> bool:
+        """Return whether the ticket finds a slot that it may take. The replica must be up."""
         assert self.report is not None
-        return self.report.slots is None or self.count_used_slots(priority) < self.report.slots
+        if self.report.slots is None:
+            return True
+        own_class = ticket.size_class
+        rival_slots = sum(
+            count
+            for (priority, size_class), count in self.given_slots.items()
+            if priority <= ticket.priority and size_class == own_class
+        )
+        return self.foreign_slots + rival_slots < self.report.slots
 
     @property
     def is_kv_cache_full(self) -> bool:
@@ -117,13 +136,21 @@ class ReplicaState:
 
 
 class RouterScheduler:
-    """The queue, the replicas and the conversations. `on_placed` is called for each ticket that gets a replica."""
+    """A model's queue and replicas. `on_placed` is called for each ticket that gets a replica.
 
-    def __init__(self, on_placed: Callable[[RoutingTicket], None], clock: Callable[[], float] = time.monotonic) -> None:
+    The schedulers of several models may share their `homes`.
+    """
+
+    def __init__(
+        self,
+        on_placed: Callable[[RoutingTicket], None],
+        clock: Callable[[], float] = time.monotonic,
+        homes: OrderedDict[int, str] | None = None,
+    ) -> None:
         self.replicas: dict[str, ReplicaState] = {}
         """The replicas by their URLs. A withdrawn replica stays until its last request has ended."""
         self.queue: list[RoutingTicket] = []
-        self.homes: OrderedDict[int, str] = OrderedDict()
+        self.homes = OrderedDict() if homes is None else homes
         """The URL of each conversation's replica, the least recently used first."""
         self.is_stopping = False
         self.clock = clock
@@ -153,7 +180,7 @@ class RouterScheduler:
         if report is not None:
             # A report lags behind. So only what exceeds this router's recent peak is certain to be foreign.
             replica.foreign_slots = max(0, report.running + report.waiting - max(replica.peak_slots))
-            replica.peak_slots.append(replica.slots_by_priority.total())
+            replica.peak_slots.append(replica.given_slots.total())
         self._dispatch()
 
     def submit(self, ticket: RoutingTicket) -> None:
@@ -169,7 +196,7 @@ class RouterScheduler:
             self.queue.remove(ticket)
             return
         replica.open_requests -= 1
-        replica.slots_by_priority -= {ticket.priority: ticket.slots}
+        replica.given_slots -= {(ticket.priority, ticket.size_class): ticket.slots}
         self._open_conversations[ticket.conversation] -= 1
         if not self._open_conversations[ticket.conversation]:
             del self._open_conversations[ticket.conversation]
@@ -202,19 +229,18 @@ class RouterScheduler:
     def _dispatch(self, *, ignores_slots: bool = False) -> None:
         now_s = self.clock()
         up_replicas = [replica for replica in self.replicas.values() if replica.is_up]
-        blocked_priority = math.inf
-        """No replica can take a request of this priority or a lower one. That keeps a long queue cheap."""
+        # By size class, the priority from which no replica can take a request. That keeps a long queue cheap.
+        blocked_priorities: defaultdict[int, float] = defaultdict(lambda: math.inf)
         waiting_tickets = []
         for ticket in self.queue:
             is_overdue = now_s - ticket.submitted_s >= MAX_WAIT_S
-            needs_slot = ticket.slots > 0 and not (ignores_slots or self.is_stopping or is_overdue)
+            needs_slot = ticket.sequences > 0 and not (ignores_slots or self.is_stopping or is_overdue)
             replica = None
-            if not needs_slot or ticket.priority < blocked_priority:
+            size_class = ticket.size_class
+            if not needs_slot or ticket.priority < blocked_priorities[size_class]:
                 replica = self._choose_replica(ticket, up_replicas, now_s, needs_slot)
-                if replica is None and all(
-                    other.open_requests and not other.has_room(ticket.priority) for other in up_replicas
-                ):
-                    blocked_priority = min(blocked_priority, ticket.priority)
+                if replica is None and all(other.open_requests and not other.has_room(ticket) for other in up_replicas):
+                    blocked_priorities[size_class] = min(blocked_priorities[size_class], ticket.priority)
             if replica is None:
                 waiting_tickets.append(ticket)
             else:
@@ -228,7 +254,7 @@ class RouterScheduler:
         candidates = [replica for replica in up_replicas if replica.url not in ticket.excluded_urls]
         if not takes_second_choice:
             candidates = [replica for replica in candidates if replica.url not in ticket.avoided_urls] or candidates
-        replicas_with_room = [replica for replica in candidates if replica.has_room(ticket.priority)]
+        replicas_with_room = [replica for replica in candidates if replica.has_room(ticket)]
         if not replicas_with_room and not needs_slot:
             replicas_with_room = candidates
         elif not replicas_with_room and takes_second_choice:  # or a busier router could starve this one
@@ -264,10 +290,12 @@ class RouterScheduler:
     def _place(self, ticket: RoutingTicket, replica: ReplicaState) -> None:
         ticket.replica = replica
         replica.open_requests += 1
-        if ticket.slots:
+        if ticket.sequences:
+            assert replica.report is not None
             replica.last_used_s = self.clock()
-        replica.slots_by_priority[ticket.priority] += ticket.slots
-        replica.peak_slots[-1] = max(replica.peak_slots[-1], replica.slots_by_priority.total())
+            ticket.slots = turns.count_at_once(ticket.sequences, replica.report.slots or 0)
+        replica.given_slots[ticket.priority, ticket.size_class] += ticket.slots
+        replica.peak_slots[-1] = max(replica.peak_slots[-1], replica.given_slots.total())
         self._open_conversations[ticket.conversation] += 1
         if ticket.conversation is not None:
             self.homes[ticket.conversation] = replica.url
@@ -282,10 +310,10 @@ def _find_least_loaded(replicas: list[ReplicaState], ticket: RoutingTicket) -> R
     slots_by_replica = {
         replica: replica.report.slots for replica in replicas if replica.report and replica.report.slots
     }
-    compares_slots = ticket.slots > 0 and len(slots_by_replica) == len(replicas)
+    compares_slots = ticket.sequences > 0 and len(slots_by_replica) == len(replicas)
 
     def rank(replica: ReplicaState) -> tuple[bool, bool, float, float]:
-        load = (replica.count_used_slots() + 1) / slots_by_replica[replica] if compares_slots else replica.open_requests
+        load = (replica.used_slots + 1) / slots_by_replica[replica] if compares_slots else replica.open_requests
         return replica.url in ticket.avoided_urls, replica.is_kv_cache_full, load, replica.last_used_s
 
     return min(replicas, key=rank)

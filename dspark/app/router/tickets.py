@@ -1,7 +1,7 @@
-"""Reads from a request what the scheduler needs: its slots, its priority and its conversation.
+"""Reads from a request what the scheduler needs: its size, its priority and its conversation.
 
-The result is the request's *ticket*. A *slot* is the room for one running sequence in a replica. The scheduler sends
-all turns of a conversation to the same replica, which has their prefix cached.
+The result is the request's *ticket*. The scheduler sends all turns of a conversation to the same replica, which has
+their prefix cached.
 
 The APIs carry no conversation id. So a conversation is recognised by what every turn repeats: the API key, and the text
 of the user's messages before the first answer. Confusing two conversations can cost a cache miss, and nothing else.
@@ -15,7 +15,6 @@ from collections.abc import Iterator, Mapping
 from starlette.datastructures import Headers
 
 from dspark.app.router.scheduler import RoutingTicket
-from dspark_spark.http.generation import CHOICES_AT_ONCE
 from dspark_spark.http.rerank.request import DOCUMENT_FIELDS, QUERY_FIELDS
 
 SESSION_HEADER = "x-session-id"
@@ -24,17 +23,21 @@ _MAX_OPENING_ITEMS = 16
 """The number of a request's messages that are read, and of the content parts of each."""
 
 
-def read_ticket(headers: Headers, fields: Mapping[str, object], body_bytes: int) -> RoutingTicket:
-    """Return the ticket of a request that needs slots, whose JSON has these `fields`."""
+def read_ticket(headers: Headers, fields: Mapping[str, object], body_bytes: int, model_name: str = "") -> RoutingTicket:
+    """Return the ticket of a request that runs the model, and whose JSON has these `fields`.
+
+    `model_name` keeps apart the conversations of a router's several models.
+    """
     if session := headers.get(SESSION_HEADER):
         opening_texts = [session]
         is_later_turn = True
     else:
         opening_texts, is_later_turn = _read_opening(fields.get("messages") or fields.get("input"))
     api_keys = [headers.get("authorization", ""), headers.get("x-api-key", "")]
-    digest = hashlib.blake2b("\0".join([*api_keys, *opening_texts]).encode(errors="replace"), digest_size=8).digest()
+    text = model_name + "\0".join([*api_keys, *opening_texts])
+    digest = hashlib.blake2b(text.encode(errors="replace"), digest_size=8).digest()
     return RoutingTicket(
-        slots=_count_slots(fields),
+        sequences=_count_sequences(fields),
         priority=_read_integer(fields.get("priority")),
         conversation=int.from_bytes(digest) if opening_texts else None,
         is_later_turn=is_later_turn,
@@ -42,15 +45,15 @@ def read_ticket(headers: Headers, fields: Mapping[str, object], body_bytes: int)
     )
 
 
-def _count_slots(fields: Mapping[str, object]) -> int:
+def _count_sequences(fields: Mapping[str, object]) -> int:
     scored_texts = fields.get("questions")
     if any(name in fields for name in ("query", *QUERY_FIELDS)):
         scored_texts = next(filter(None, map(fields.get, ("texts", *DOCUMENT_FIELDS))), None)
     if isinstance(scored_texts, list | dict):  # reranking and decisions run a prompt for each
-        return min(CHOICES_AT_ONCE, max(1, len(scored_texts)))
+        return max(1, len(scored_texts))
     prompt = fields.get("prompt")
     prompt_count = len(prompt) if isinstance(prompt, list) and prompt and isinstance(prompt[0], str | list) else 1
-    return min(CHOICES_AT_ONCE, prompt_count * max(1, _read_integer(fields.get("n"))))
+    return prompt_count * max(1, _read_integer(fields.get("n")))
 
 
 def _read_integer(value: object) -> int:

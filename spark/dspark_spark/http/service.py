@@ -161,7 +161,10 @@ class StatusRoutes(ABC):
         if find_journal(request.scope) and (queue := request.headers.get(router_protocol.QUEUE_HEADER.decode())):
             router_id, share = queue.split()
             self.metrics.waiting.set_router_share(router_id, float(share))
+            folded_names = map(str.casefold, model_names(self.engine, self.settings))
             router_fields = {
+                "model_spellings": sorted(self.settings.model_spellings.union(folded_names)),
+                "is_language_model": self.kind is ModelKind.LANGUAGE,
                 "cluster_target": self.settings.cluster_target,
                 "identity_options": self.settings.identity_options,
                 "started": self.started,

@@ -116,7 +116,7 @@ def test_a_taken_health_port_names_the_option(deployment):
 @pytest.mark.parametrize("name", ["dashboard.json", "alerts.yml"])
 def test_monitoring_files_name_series_that_exist(deployment, answer, name):
     pages = deployment.client.get("/metrics").text + httpx.get(f"{deployment.worker_url}/metrics").text
-    pages += RouterMetrics(RouterScheduler(print)).render().decode()
+    pages += RouterMetrics(lambda: {"": RouterScheduler(print)}).render().decode()
     series = re.compile(r"(?:dspark:|process_)\w+")
     assert set() < set(series.findall((MONITORING / name).read_text())) <= set(series.findall(pages))
 

@@ -36,6 +36,7 @@ from dspark.app.launcher.role_commands import (
     HostSite,
     comparison_variables,
     fixed_ports,
+    model_options,
     router_options,
     worker_line,
 )
@@ -268,6 +269,9 @@ class _RouterObjectBuilder(_ObjectBuilder):
         host = "::" if self._is_ipv6 else "0.0.0.0"
         arguments = control.arguments(ROUTER_FOLDER, host, self._ports["port"], {})
         arguments += [f"--service={group.discovery_url()}" for group in groups]
+        arguments += model_options(
+            self._cluster, lambda group: [_RoleObjectBuilder(self._cluster, group).discovery_url()]
+        )
         arguments += router_options(self._cluster, self._service, _path_in_secret)
         port_names = {"port": "http", "metrics_port": "metrics"}
         deadlines = self._cluster.deadlines
@@ -469,9 +473,9 @@ class _RoleObjectBuilder(_ObjectBuilder):
 
         It names Services and no pods, so that scaling changes no pod's template.
         """
-        if self._cluster.router is None or not self._is_routed or self._service.kind != SPARK:
+        if not self._is_routed or self._service.kind != SPARK:
             return ReplicaKvAdvice()
-        names = dict.fromkeys((self._cluster.router.routes_to[0], self._service.name))
+        names = dict.fromkeys((self._cluster.list_groups_of_model(self._service)[0].name, self._service.name))
         groups = [_RoleObjectBuilder(self._cluster, self._cluster.services[name]) for name in names]
         peer_urls = tuple(f"http://{group._name}-ready:{group._ports['port']}" for group in groups)
         return ReplicaKvAdvice(peer_urls=peer_urls)

@@ -100,6 +100,7 @@ def make(objects: ClusterObjects, cluster: ClusterSpec, live: dict[str, Kubernet
     if not live or plan.obstacles:
         return plan
 
+    _check_renamed_groups(live, wanted_manifests)
     plan.warnings = offers.describe_change(routed_offers(live), routed_offers(wanted_manifests))
     dry_run_results = kubectl.apply(plan.manifests, "--dry-run=server")
     pods = objects.pods()
@@ -120,8 +121,26 @@ def make(objects: ClusterObjects, cluster: ClusterSpec, live: dict[str, Kubernet
     return plan
 
 
+def _check_renamed_groups(live: dict[str, KubernetesObject], wanted: dict[str, KubernetesObject]) -> None:
+    """Refuse to give a group another model while its old one has other replicas. Raises UserError.
+
+    The router knows a group's pods only by their Service, so it would send them the old model's requests.
+    """
+    new_offers = _list_offers_with_groups(wanted)
+    for old_offers in offers.divide_by_model(_list_offers_with_groups(live), lambda pair: pair[1]):
+        groups = {group for group, _ in old_offers}
+        offers.check_rename(
+            [offer for _, offer in old_offers], [offer for group, offer in new_offers if group in groups]
+        )
+
+
 def routed_offers(objects: dict[str, KubernetesObject]) -> list[offers.RouterOffer]:
-    """Return the offer of each replica behind the router.
+    """Return the offer of each replica behind the router."""
+    return [offer for _, offer in _list_offers_with_groups(objects)]
+
+
+def _list_offers_with_groups(objects: dict[str, KubernetesObject]) -> list[tuple[str, offers.RouterOffer]]:
+    """Return the group and the offer of each replica behind the router.
 
     It is read from the pods' commands, because the file that was applied last may be another operator's.
     """
@@ -131,9 +150,9 @@ def routed_offers(objects: dict[str, KubernetesObject]) -> list[offers.RouterOff
     }
     replica_offers = []
     for workload in workloads.among(objects.values()):
-        if service_of(workload.body) in routed_services:
+        if (group := service_of(workload.body)) in routed_services:
             words = [word.replace("$$", "$") for word in workload.container["command"]]
-            replica_offers += [offers.RouterOffer.from_command(words)] * workload.replica_count
+            replica_offers += [(group, offers.RouterOffer.from_command(words))] * workload.replica_count
     return replica_offers
 
 

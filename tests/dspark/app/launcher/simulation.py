@@ -77,11 +77,13 @@ class Host:
         self.address = f"10.0.0.{number}"
         self.weights = "first"
         self.model_name = "model"
+        self.release = "0.9.0"
         self.protocol_version = protocol.VERSION
         self.stalled_call = None
         self.has_stalled = False
         self.roles = []
         self.backends = {}
+        self.models = ()
         self.backend_history = []
         self.drained = set_event()
         self.loaded = set_event()
@@ -152,6 +154,9 @@ class Host:
     async def _hello(self, **arguments):
         return dict.fromkeys(("state", "directory", "home"), str(self.folder))
 
+    async def _release(self, python, env):
+        return self.release
+
     async def _ping(self):
         return self.folder.stat().st_mtime
 
@@ -202,7 +207,8 @@ class Host:
     async def _keys(self, key_file, salt):
         return probes.fingerprint_keys(key_file and str(self.folder / key_file), salt)
 
-    async def _route(self, folder, replicas):
+    async def _route(self, folder, replicas, models=()):
+        self.models = models
         self.backends = dict(replicas)
         self.backend_history.append(self.backends)
         backends = [{"backend_id": backend_id, "is_up": True, "open_requests": 0} for backend_id in self.backends]

@@ -110,7 +110,6 @@ def test_a_new_replica_gets_a_gpu_that_no_running_one_has(user):
         ({"router": {"prot": 1}}, "no such key"),
         ({"groups": {"router": {}}}, "the router has this name"),
         ({"groups": {"main": {"port": 8000}}}, "main has 8000"),
-        ({"groups": {"a": {}, "b": {"target": "other"}}}, "serve different models"),
         ({"groups": {"a": {}, "b": {"api_key_file": "keys"}}}, "take different API keys"),
     ],
 )

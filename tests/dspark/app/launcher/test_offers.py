@@ -44,8 +44,7 @@ def test_vllm_and_dspark_get_one_name(user):
     groups = GROUPS | {"two": {"ranks": ["b"], "engine": "vllm"}}
     assert {offer.names for offer in routed(user, groups)} == {("target",)}
     groups["two"]["args"] = ["--served-model-name", "other", "--seed", "1"]
-    with pytest.raises(UserError, match="serve different models"):
-        routed(user, groups)
+    assert [offer.names for offer in routed(user, groups)] == [("target",), ("other",)]
 
 
 def test_the_name_is_that_which_a_verifier_derives(user):

@@ -52,8 +52,9 @@ class Replica:
 
 
 async def die(scope, receive, send):
-    """Close the connection without an answer, as a killed process does before its port closes."""
-    send.__self__.transport.abort()
+    """Break off in the head of an answer. After no byte at all, the router would try whether the port still listens."""
+    receive.__self__.transport.write(b"HTTP")
+    receive.__self__.transport.close()
     while (await receive())["type"] != "http.disconnect":
         pass
 

@@ -14,7 +14,7 @@ import httpx
 import pytest
 
 from dspark.app.router import control, routes
-from dspark.app.router.fleet import ReplicaFleet
+from dspark.app.router.models import RouterModels
 from dspark_spark.http import EndpointServer
 from dspark_spark.requests.router_protocol import SECRET_VARIABLE
 from tests.lab.two_hosts import Machine
@@ -65,22 +65,22 @@ def running_router(command, port, ready_route="/health"):
 
 
 @contextmanager
-def router_in_thread(urls, settings, limits=None, **options):
-    """Run a router whose `ReplicaFleet` has these `options`, and yield its port, its server and that fleet."""
+def router_in_thread(urls, settings, limits=None, models=(), **options):
+    """Run a router whose `RouterModels` has these `options`, and yield its port, its server and its first fleet."""
     started = queue.Queue()
 
     async def serve():
-        fleet = ReplicaFleet(SECRET, **options)
-        fleet.set_replicas(enumerate(urls))
-        await fleet.wait_for_reports()
+        router = RouterModels(SECRET, **options)
+        router.set_replicas(enumerate(urls), models)
+        await router.wait_for_reports()
 
         def on_listening(port):
-            started.put((port, server, fleet))
+            started.put((port, server, router.fleets[0]))
 
-        app = routes.build_app(fleet, settings)
+        app = routes.build_app(router, settings)
         server = EndpointServer(app, "127.0.0.1", 0, on_listening=on_listening, drain_s=2, limits=limits)
         await server.serve()
-        fleet.set_replicas([])
+        router.set_replicas([])
         await asyncio.sleep(0)  # the links close
 
     thread = threading.Thread(target=lambda: asyncio.run(serve()), daemon=True)

@@ -55,6 +55,14 @@ def test_a_larger_replica_gets_more_and_the_first_free_slot_takes_the_queue_in_o
     assert (url_of(first), second.replica) == (url_of(running[0]), None)
 
 
+def test_a_request_waits_only_for_requests_of_its_own_size():
+    rig = Rig(a=8)
+    bulk, next_bulk = rig.fill(2, slots=2048)
+    rig.wait(0.2, running=8, waiting=bulk.slots - 8)
+    assert (url_of(bulk), url_of(next_bulk), url_of(rig.submit(slots=20))) == ("a", None, "a")
+    assert list(map(url_of, rig.fill(9))) == ["a"] * 8 + [None]
+
+
 def test_idle_replicas_take_turns():
     rig = Rig(a=4, b=4)
     for _ in range(4):
@@ -199,7 +207,7 @@ def test_no_slot_is_overbooked_idle_or_leaked(seed):
         assert len(rig.scheduler.queue) == max(0, len(tickets) - 9)
     while tickets:
         rig.scheduler.release(tickets.pop())
-    assert not any(replica.slots_by_priority for replica in rig.scheduler.replicas.values())
+    assert not any(replica.given_slots for replica in rig.scheduler.replicas.values())
 
 
 @pytest.mark.parametrize(("new_target", "serving"), [("old", ["bcd", "cd", "abc", "abcd"]), ("new", ["abcd"] * 4)])
@@ -242,9 +250,17 @@ def read(fields, **headers):
 
 
 def test_each_question_and_each_reranked_document_takes_a_slot():
-    assert read({"questions": {"a": {}, "b": {}}}).slots == read({"query": "q", "documents": ["a", "b"]}).slots == 2
-    assert read({"query": "q", "texts": ["a", "b"]}).slots == read({"text_1": "q", "text_2": ["a", "b"]}).slots == 2
-    assert read({"messages": [], "documents": [{}, {}]}).slots == 1
+    assert (
+        read({"questions": {"a": {}, "b": {}}}).sequences
+        == read({"query": "q", "documents": ["a", "b"]}).sequences
+        == 2
+    )
+    assert (
+        read({"query": "q", "texts": ["a", "b"]}).sequences
+        == read({"text_1": "q", "text_2": ["a", "b"]}).sequences
+        == 2
+    )
+    assert read({"messages": [], "documents": [{}, {}]}).sequences == 1
 
 
 QUESTION = {"role": "user", "content": "Why?"}
@@ -277,14 +293,14 @@ def test_a_session_header_names_the_conversation_of_a_plain_completion():
     [
         ({"prompt": [1, 2, 3], "n": 2}, 2),
         ({"prompt": ["a", "b"], "n": 3}, 6),
-        ({"n": 10**30}, 16),
+        ({"n": 10**30}, 10**30),
         ({"prompt": [], "n": -1, "priority": "high", "messages": [1, {"role": []}, {"role": "user", "content": 2}]}, 1),
     ],
 )
 def test_any_body_gets_a_ticket(fields, slots):
-    assert (read(fields).slots, read(fields).priority) == (slots, 0)
+    assert (read(fields).sequences, read(fields).priority) == (slots, 0)
 
 
 def test_whole_floats_count_as_a_replica_counts_them():
     ticket = read({"prompt": [1.0, 2.0, 3.0], "n": 2.0, "priority": -1.0})
-    assert (ticket.slots, ticket.priority) == (2, -1)
+    assert (ticket.sequences, ticket.priority) == (2, -1)

@@ -1,0 +1,107 @@
+"""A cluster file whose router has several models: what is read from it, and its rollouts on simulated hosts."""
+
+import json
+
+import pytest
+
+from dspark.app.launcher import consistency, offers, role_commands
+from dspark.app.launcher.kubernetes import manifests, plan
+from dspark.errors import UserError
+from tests.dspark.app.launcher.conftest import read
+from tests.dspark.app.launcher.simulation import TWO_HOSTS, simulated
+
+pytestmark = pytest.mark.system
+
+GROUPS = {"chat": {"replicas": 2}, "embed": {"target": "/models/embedder", "max_context": 256}}
+KUBERNETES = {"backend": "kubernetes", "kubernetes": {"image": "dspark"}}
+EMBEDDER = {"ranks": ["c"], "target": "./embedder"}
+
+
+def read_cluster(user, **fields):
+    return read(user.write(**{"target": "/models/chat", "router": {}, "groups": GROUPS, "workers": {}} | fields))
+
+
+def list_models(words):
+    return [json.loads(word.removeprefix("--model=")) for word in words if word.startswith("--model=")]
+
+
+def test_pools_and_a_hosts_target_belong_to_one_model(user):
+    groups = {"chat": {"ranks": ["a"], "max_context": 512}, "embed": GROUPS["embed"] | {"ranks": ["a"]}}
+    fields = {"groups": groups, "hosts": {"a": {"target": "/disk/chat"}}, "workers": {"pool": {"hosts": ["a"]}}}
+    cluster = read_cluster(user, **fields)
+    chat, embed, pool = (cluster.services[name] for name in ("chat", "embed", "pool"))
+    assert (chat.pools, embed.pools) == (("pool",), ())
+    assert [cluster.target(one, "a") for one in (chat, pool, embed)] == ["/disk/chat", "/disk/chat", "/models/embedder"]
+    assert consistency.describe_inconsistent_groups(cluster) == []
+
+
+@pytest.mark.parametrize(
+    ("fields", "said"),
+    [
+        ({"groups": {"a": {}, "b": {"target": "/other/Chat"}}}, "a and b serve different models, but both are named"),
+        ({"groups": {"a": {}, "b": {"served_model_name": ["b", "chat"]}}}, "both are named chat"),
+        ({"workers": {"pool": {"target": "/models/chta"}}}, "no group has this pool's target"),
+    ],
+)
+def test_a_file_that_leaves_a_model_unclear_is_refused(user, fields, said):
+    with pytest.raises(UserError, match=said):
+        read_cluster(user, **fields)
+
+
+def test_a_router_without_a_launcher_is_told_its_models(user):
+    cluster = read_cluster(user)
+    sites = {"local": role_commands.HostSite("127.0.0.1", "/state")}
+    layout = role_commands.ClusterLayout(cluster, sites, role_commands.fixed_ports(cluster.replicas))
+    models = list_models(layout.command(cluster.router.replicas[0], 0).argv)
+    assert [(model["names"], len(model["urls"])) for model in models] == [(["chat"], 2), (["embedder"], 1)]
+
+    objects = {item["kind"] + item["metadata"]["name"]: item for item in build_objects(user, GROUPS).values()}
+    command = objects["Deploymenttest-router"]["spec"]["template"]["spec"]["containers"][0]["command"]
+    services = [[word.removeprefix("--service=")] for word in command if word.startswith("--service=")]
+    assert [model["urls"] for model in list_models(command)] == services
+    assert "test-chat-ready" not in json.dumps(objects["StatefulSettest-embed"])  # where it would ask for its context
+
+
+def build_objects(user, groups):
+    return dict(enumerate(manifests.objects(read_cluster(user, groups=groups, **KUBERNETES))))
+
+
+def test_kubernetes_refuses_to_mix_two_models_in_one_service(user):
+    before = build_objects(user, GROUPS)
+    plan._check_renamed_groups(before, build_objects(user, GROUPS | {"embed": {"target": "/models/other"}}))
+    with pytest.raises(UserError, match="would change from chat to other"):
+        plan._check_renamed_groups(before, build_objects(user, GROUPS | {"chat": {"target": "/models/other"}}))
+
+
+def test_the_plan_says_what_a_further_model_changes_for_clients(user):
+    one = offers.routed_offers(read_cluster(user, groups={"chat": GROUPS["chat"]}))
+    two = offers.routed_offers(read_cluster(user))
+    assert offers.describe_change(two, two) == []
+    assert "without a `model` get 400" in " ".join(offers.describe_change(one, two))
+    assert offers.describe_change(two, one) == [
+        "requests for the model embedder get 404 once its last replica has gone"
+    ]
+
+
+@simulated
+async def test_a_model_is_added_replaced_and_removed_while_the_other_keeps_running(cluster):
+    cluster.c.model_name = "embedder"
+    cluster.c.weights = "the embedder's"
+    await cluster.launch()
+    router = {"port": 8000, "node": "a"}
+
+    def count_replicas():
+        return {model["names"][0]: len(model["urls"]) for model in cluster.a.models}
+
+    assert await cluster.apply(groups=TWO_HOSTS["groups"] | {"embed": EMBEDDER}, router=router) == ""
+    assert count_replicas() == {"model": 2, "embedder": 1}
+    cluster.c.loaded.clear()
+    restart = cluster.begin("restart", "embed")
+    await cluster.until(lambda: count_replicas() == {"model": 2, "embedder": 0})
+    cluster.c.loaded.set()
+    assert await restart == ""
+    assert "new requests fail while embed restarts, since it is the only one" in cluster.log
+    assert "differ" not in cluster.log
+    assert await cluster.apply() == ""
+    await cluster.until(lambda: cluster.a.models == ())
+    assert [len(host.roles) for host in (cluster.a, cluster.b)] == [2, 1]
