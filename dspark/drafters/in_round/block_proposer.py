@@ -13,8 +13,9 @@ from torch import Tensor
 from dspark.drafters.blocks.on_torch.drafter import DrafterNetwork
 from dspark.drafters.in_round.proposer import Draw, Text
 from dspark.drafters.in_round.repetition import RepetitionBonus
+from dspark.models.engines.on_cuda import trial
 from dspark.models.engines.on_cuda.attention_plan import HeadSizes
-from dspark.models.engines.on_cuda.paged_attention import KeyRange, LayerPages, PagedAttention, PagedOperators
+from dspark.models.engines.on_cuda.paged_attention import KeyRange, LayerPages, PagedAttention
 from dspark.models.engines.on_cuda.paged_batch import PagedBatch, PagedTokens, SegmentArrays
 from dspark.models.engines.on_cuda.paged_cache import KvShape, PagedKVCache
 from dspark.models.engines.on_cuda.sizes import pad_count
@@ -30,7 +31,6 @@ class BlockProposer:
     def __init__(
         self,
         network: DrafterNetwork,
-        operators: PagedOperators,
         draft_ids: Tensor,
         draft_window: int | None,
         *,
@@ -41,7 +41,8 @@ class BlockProposer:
         self.tap_layers: Sequence[int] = config.target_layer_ids
         self.draft_ids: Tensor | None = draft_ids
         self._network = network
-        self._operators = operators
+        assert network.paged_operators is not None
+        self._operators = network.paged_operators
         self._draft_window = draft_window or 0
         self._favours_repetition = favours_repetition
 
@@ -54,8 +55,17 @@ class BlockProposer:
         if self._favours_repetition:
             assert self.draft_ids is not None
             self._bonus = RepetitionBonus(cache, self.draft_ids, config.vocab_size, self._operators.uses_kernels)
-        self.stage([], 1, 1)
-        self.propose(1, 1, lambda logits, index, forced_tokens: self._batch.ids[:1])
+        if self._operators.uses_kernels:
+            trial.compile_sizes(self._run_on_padding)
+
+    def _run_on_padding(self, token_count: int) -> None:
+        config = self._network.config
+        batch = PagedBatch([], token_count, self._cache.device)
+        batch.stage(self._cache, SegmentArrays.of([]), token_count)
+        self.write_context(batch.read(token_count), self._network.embed.new_zeros(token_count, config.tap_width))
+        request_count = max(1, min(token_count, self._batch.max_tokens) // config.block_rows)
+        self.stage([], request_count, 1)
+        self.propose(request_count, 1, lambda logits, index, forced_tokens: self._batch.ids[:request_count])
 
     def add_request(self, text: Text, *, is_nearly_greedy: bool) -> None:
         if self._bonus is not None:
@@ -80,13 +90,9 @@ class BlockProposer:
         tokens = self._batch.read(padded_count * config.block_rows)
         ids, positions, slots = (rows.view(padded_count, -1) for rows in (tokens.ids, tokens.positions, tokens.slots))
         attention = self._make_attention(tokens, positions)
-
-        def attend(layer: int, q: Tensor, k: Tensor, v: Tensor) -> Tensor:
-            attended = attention(layer, q.flatten(0, 1), (k.flatten(0, 1), v.flatten(0, 1)), None)
-            return attended.view(*ids.shape, -1)
-
         # By index and then by request, so that the logits of one index are contiguous.
-        hidden = network.backbone(ids, positions, attend)[:, config.first_row :][:, :depth].transpose(0, 1).contiguous()
+        hidden = network.backbone(ids, positions, attention)[:, config.first_row :]
+        hidden = hidden[:, :depth].transpose(0, 1).contiguous()
         base_logits = network.base_logits(hidden)
         chain = [ids[:, 0].contiguous()]
         state = None
@@ -99,8 +105,7 @@ class BlockProposer:
     def write_context(self, tokens: PagedTokens, taps: Tensor) -> None:
         network = self._network
         attention = self._make_attention(tokens, tokens.positions[:, None])
-        for layer, (keys, values) in enumerate(network.context_entries(taps.to(network.dtype), tokens.positions)):
-            attention.store(layer, keys, values)
+        network.store_context(taps.to(network.dtype), attention)
         if self._bonus is not None:
             self._bonus.record(tokens)
 

@@ -17,12 +17,11 @@ DFlash has neither of these two heads. DFlash 2 instead has a *selector*, which 
 of P[prev] * (W h_j) * S[c] to each candidate c. P and S are its predecessor and successor codebooks.
 
 Source: the DSpark paper (arXiv 2607.05147) and its published Qwen3 checkpoints. Training and serving share this code,
-and differ in the `linear` factory and the attention that the caller passes. lm_head and W2 are indexed by the ids of
+and differ in the operators and the attention that the caller passes. lm_head and W2 are indexed by the ids of
 the drafter's reduced vocabulary, which the checkpoint's `d2t` maps to the target's ids.
 """
 
-from collections.abc import Callable, Iterator, Mapping
-from functools import partial
+from collections.abc import Callable, Mapping
 from pathlib import Path
 
 import torch
@@ -32,9 +31,12 @@ from torch.nn import functional as F
 from dspark.drafters.blocks.drafter_config import DrafterConfig
 from dspark.drafters.blocks.on_torch.block_network import TorchBlockNetwork
 from dspark.drafters.blocks.on_torch.drafter_contexts import BlockAttention, ContextMemory, SlotAttention
-from dspark.drafters.blocks.on_torch.drafter_layers import DraftLayer, Operator
+from dspark.drafters.blocks.on_torch.drafter_layers import DraftLayer
+from dspark.drafters.blocks.on_torch.drafter_operators import DrafterOperators, Operator
+from dspark.drafters.blocks.on_torch.fused_operators import FusedOperators, JoinedHeads
 from dspark.drafters.blocks.shapes import MARKOV_MIXERS, check_drafter
 from dspark.drafters.blocks.stored_drafter import StoredDrafter
+from dspark.models.engines.on_cuda.paged_attention import PagedAttention, PagedOperators
 from dspark.models.engines.on_torch.linear import Linear
 from dspark.models.engines.on_torch.loading import as_tensor
 from dspark.models.engines.on_torch.rotation import RopeTable
@@ -49,6 +51,8 @@ class DrafterNetwork(TorchBlockNetwork[ContextMemory]):
 
     `weights` has the checkpoint's names, such as `layers.0.self_attn.q_proj.weight`, plus the target's
     `embed_tokens.weight`. Raises ModelConfigError for a missing tensor or a wrong shape.
+
+    With `paged_operators`, it runs on those and over the paged KV cache. Otherwise `linear` makes its products.
     """
 
     config: DrafterConfig
@@ -59,25 +63,29 @@ class DrafterNetwork(TorchBlockNetwork[ContextMemory]):
         weights: Mapping[str, Tensor],
         *,
         linear: Callable[[Tensor], Operator] = Linear,
+        paged_operators: PagedOperators | None = None,
         max_positions: int | None = None,
         share: RankShare | None = None,
     ) -> None:
         self.config = config
-        all_reduce: Operator = share.ranks.sum_tensor if share else lambda whole: whole
+        self.paged_operators = paged_operators
+        operators = FusedOperators(paged_operators) if paged_operators else DrafterOperators(linear)
+        all_reduce = share.ranks.sum_tensor if share else None
         check_drafter(config, weights, embedding=True)
         self.embed = weights[EMBED]
         self.device = self.embed.device
         self.dtype = self.embed.dtype
-        self.norm = weights["norm.weight"]
-        self.hidden_norm = weights["hidden_norm.weight"]
-        self._fc = linear(weights["fc.weight"])
+        self._norm = operators.norm(weights["norm.weight"], config.rms_eps)
+        self._hidden_norm = operators.norm(weights["hidden_norm.weight"], config.rms_eps)
+        self._fc = operators.product(weights["fc.weight"])
         self._layers = [
-            DraftLayer(config, _strip_prefix(f"layers.{i}.", weights), linear, all_reduce) for i in range(config.layers)
+            DraftLayer(config, index, _strip_prefix(f"layers.{index}.", weights), operators, all_reduce)
+            for index in range(config.layers)
         ]
-        self._lm_head = linear(weights["lm_head.weight"])
+        self._lm_head = operators.logit_product(weights["lm_head.weight"])
         if config.markov_rank:
             self.markov_w1 = weights["markov_head.markov_w1.weight"]
-            self._markov_w2 = linear(weights["markov_head.markov_w2.weight"])
+            self._markov_w2 = operators.logit_product(weights["markov_head.markov_w2.weight"])
         self._selector = [weights[f"candidate_selector.{name}"] for name in _SELECTOR_TENSOR_NAMES if config.selector]
         self._confidence_weight = weights.get("confidence_head.proj.weight")
         self._confidence_bias = weights.get("confidence_head.proj.bias")
@@ -90,29 +98,30 @@ class DrafterNetwork(TorchBlockNetwork[ContextMemory]):
 
     def context_rows(self, taps: Tensor) -> Tensor:
         """Project the concatenated taps [..., taps * d] to the context's hidden states H [..., d]."""
-        c = self.config
-        return F.rms_norm(self._fc(taps), (c.hidden_size,), self.hidden_norm, c.rms_eps)
+        return self._hidden_norm(self._fc(taps))
 
     def context_kv(self, layer: int, context: Tensor, positions: Tensor) -> tuple[Tensor, Tensor]:
         """Return one layer's keys and values [..., kv_heads, head_dim] for `context` [..., d] at these positions."""
-        return self._layers[layer].kv(context, self._rope.at(positions))
+        return self._layers[layer].self_attention.kv(context, self._rope.at(positions))
 
-    def context_entries(self, taps: Tensor, positions: Tensor) -> Iterator[tuple[Tensor, Tensor]]:
-        """Yield each layer's keys and values for the taps [tokens, taps * d] of these positions."""
+    def store_context(self, taps: Tensor, attention: PagedAttention) -> None:
+        """Write each layer's keys and values for the taps [tokens, taps * d] of the attention's tokens to its pages."""
         context = self.context_rows(taps)
-        angles = self._rope.at(positions)
-        return (layer.kv(context, angles) for layer in self._layers)
+        angles = self._rope.at(attention.tokens.positions)
+        for layer in self._layers:
+            assert isinstance(layer.self_attention, JoinedHeads)
+            layer.self_attention.store(context, angles, attention)
 
-    def backbone(self, ids: Tensor, positions: Tensor, attention: BlockAttention) -> Tensor:
+    def backbone(self, ids: Tensor, positions: Tensor, attention: BlockAttention | PagedAttention) -> Tensor:
         """Run all layers on a block's token ids and positions [...], and return the normed hidden states [..., d]."""
         c = self.config
         x = self.embed[ids]
         angles = self._rope.at(positions)
         if c.embedding_scale != 1:
             x = x * c.embedding_scale
-        for index, layer in enumerate(self._layers):
-            x = layer(x, angles, partial(attention, index))
-        return F.rms_norm(x, (c.hidden_size,), self.norm, c.rms_eps)
+        for layer in self._layers:
+            x = layer(x, angles, attention)
+        return self._norm(x)
 
     def new_memory(self, slots: int, length: int) -> ContextMemory:
         return ContextMemory(self.config, slots, length, self.embed)
@@ -121,8 +130,10 @@ class DrafterNetwork(TorchBlockNetwork[ContextMemory]):
         memory.clear(slot)
 
     def write_context(self, memory: ContextMemory, taps: Tensor, slots: Tensor, positions: Tensor) -> None:
-        entries = zip(self.context_entries(taps, positions), memory.places(slots, positions), strict=True)
-        for index, ((k, v), cache_indices) in enumerate(entries):
+        context = self.context_rows(taps)
+        angles = self._rope.at(positions)
+        for index, cache_indices in enumerate(memory.places(slots, positions)):
+            k, v = self._layers[index].self_attention.kv(context, angles)
             memory.keys[index][slots, :, cache_indices] = k
             memory.values[index][slots, :, cache_indices] = v
 
@@ -140,7 +151,7 @@ class DrafterNetwork(TorchBlockNetwork[ContextMemory]):
         if not self.config.markov_rank:
             return base, None
         rows, state = self._markov_features(hidden, previous, state)
-        return base + self._markov_w2(rows), state
+        return self._markov_w2(rows, base), state
 
     def _rescore_top_k(self, base: Tensor, hidden: Tensor, previous: Tensor, top_k: int) -> Tensor:
         """Apply DFlash 2's selector to the `top_k` largest logits. All others become -inf."""

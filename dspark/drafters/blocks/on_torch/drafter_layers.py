@@ -4,81 +4,76 @@ A layer's queries come from the *block*, which is the draft positions of one req
 block and from the *context*, which is the target's projected hidden states. `drafter.py` has the whole network.
 """
 
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
+from typing import Any
 
 from torch import Tensor
-from torch.nn import functional as F
 
 from dspark.drafters.blocks.drafter_config import ConvolutionConfig, DrafterConfig
-from dspark.models.engines.on_torch.rotation import rotate
-
-Operator = Callable[[Tensor], Tensor]
-Angles = tuple[Tensor, Tensor]
-Attention = Callable[[Tensor, Tensor, Tensor], Tensor]
+from dspark.drafters.blocks.on_torch.drafter_operators import Angles, DrafterOperators, Operator, Product
 
 
 class DraftLayer:
-    """One layer of a drafter. `weights` are named relative to the layer, and `all_reduce` sums over ranks.
-
-    k and v are separate from q, because the context's tokens need only those two.
-    """
+    """The layer `index` of a drafter. `weights` are named relative to the layer, and `all_reduce` sums over ranks."""
 
     def __init__(
         self,
         config: DrafterConfig,
+        index: int,
         weights: Mapping[str, Tensor],
-        linear: Callable[[Tensor], Operator],
-        all_reduce: Operator,
+        operators: DrafterOperators,
+        all_reduce: Operator | None,
     ) -> None:
-        self._config = config
-        self._all_reduce = all_reduce
-        self._vectors = {name.removesuffix(".weight"): weight for name, weight in weights.items() if weight.ndim == 1}
-        self._q, self._k, self._out = (linear(weights[f"self_attn.{part}_proj.weight"]) for part in "qko")
-        self._v = None if config.values_from_keys else linear(weights["self_attn.v_proj.weight"])
-        self._gate, self._up, self._down = (
-            linear(weights[f"mlp.{part}_proj.weight"]) for part in ("gate", "up", "down")
+        self._is_gemma = config.gemma
+        self._output_scale = weights.get("layer_scalar")
+        self._norms = {
+            name.removesuffix(".weight"): operators.norm(weight, config.rms_eps)
+            for name, weight in weights.items()
+            if name.endswith("layernorm.weight")
+        }
+        self.self_attention = operators.self_attention(config, index, weights)
+        self._gated = operators.gated_product(
+            weights["mlp.gate_proj.weight"], weights["mlp.up_proj.weight"], gelu=config.gemma
+        )
+        self._out, self._down = (
+            _summed_over_ranks(operators.product(weights[f"{name}.weight"]), all_reduce)
+            for name in ("self_attn.o_proj", "mlp.down_proj")
         )
         self._convolutions = {
             part: _Convolution(
-                sizes, weights[f"{part}.base_kernel"], linear(weights[f"{part}.kernel_projection.weight"])
+                sizes, weights[f"{part}.base_kernel"], operators.product(weights[f"{part}.kernel_projection.weight"])
             )
             for part in ("attention_conv", "mlp_conv")
             if (sizes := config.convolution)
         }
 
-    def kv(self, rows: Tensor, angles: Angles) -> tuple[Tensor, Tensor]:
-        """Return the keys, after their norm and RoPE, and the values [..., kv_heads, head_dim] of `rows` [..., d]."""
-        c = self._config
-        shape = (*rows.shape[:-1], c.kv_heads, c.head_dim)
-        k = self._k(rows).view(shape)
-        v = k if self._v is None else self._v(rows).view(shape)
-        if c.gemma:
-            v = F.rms_norm(v, (c.head_dim,), None, c.rms_eps)
-        return rotate(self._norm("self_attn.k_norm", k), *angles), v
+    def __call__(self, x: Tensor, angles: Angles, attention: Any) -> Tensor:
+        """Return the residual stream after this layer. `attention` is of the kind that the operators take."""
 
-    def __call__(self, x: Tensor, angles: Angles, attention: Attention) -> Tensor:
-        def attend(h: Tensor) -> Tensor:
-            q = self._q(h).view(*h.shape[:-1], self._config.heads, self._config.head_dim)
-            q = rotate(self._norm("self_attn.q_norm", q), *angles)
-            return self._all_reduce(self._out(attention(q, *self.kv(h, angles))))
+        def attend(x: Tensor, residual: Tensor | None = None) -> Tensor:
+            return self._out(self.self_attention(x, angles, attention), residual)
 
-        h = self._norm("input_layernorm", x)
-        if self._config.gemma:
-            x = x + self._norm("post_attention_layernorm", attend(h))
-            x = x + self._norm("post_feedforward_layernorm", self._mlp(self._norm("pre_feedforward_layernorm", x)))
-            return x * self._vectors["layer_scalar"]
-        x = x + self._run_sublayer("attention_conv", attend, h)
-        return x + self._run_sublayer("mlp_conv", self._mlp, self._norm("post_attention_layernorm", x))
+        norms = self._norms
+        h = norms["input_layernorm"](x)
+        if self._is_gemma:
+            assert self._output_scale is not None
+            x = x + norms["post_attention_layernorm"](attend(h))
+            x = x + norms["post_feedforward_layernorm"](self._mlp(norms["pre_feedforward_layernorm"](x)))
+            return x * self._output_scale
+        x = self._add_sublayer("attention_conv", attend, h, x)
+        return self._add_sublayer("mlp_conv", self._mlp, norms["post_attention_layernorm"](x), x)
 
-    def _mlp(self, h: Tensor) -> Tensor:
-        gate = F.gelu(self._gate(h), approximate="tanh") if self._config.gemma else F.silu(self._gate(h))
-        return self._all_reduce(self._down(gate * self._up(h)))
+    def _mlp(self, x: Tensor, residual: Tensor | None = None) -> Tensor:
+        return self._down(self._gated(x), residual)
 
-    def _norm(self, name: str, x: Tensor) -> Tensor:
-        return F.rms_norm(x, x.shape[-1:], self._vectors[name], self._config.rms_eps)
+    def _add_sublayer(self, name: str, sublayer: Product, h: Tensor, residual: Tensor) -> Tensor:
+        return residual + self._convolutions[name].around(sublayer, h) if self._convolutions else sublayer(h, residual)
 
-    def _run_sublayer(self, name: str, sublayer: Operator, h: Tensor) -> Tensor:
-        return self._convolutions[name].around(sublayer, h) if self._convolutions else sublayer(h)
+
+def _summed_over_ranks(product: Product, all_reduce: Operator | None) -> Product:
+    if all_reduce is None:
+        return product
+    return lambda x, residual=None: all_reduce(product(x)) if residual is None else residual + all_reduce(product(x))
 
 
 class _Convolution:

@@ -47,7 +47,8 @@ def check_against_worker(kind, operators, dtype, tolerance):
     blocks = contexts.blocks([(slot, length, 7) for slot, length in enumerate(LENGTHS)], [3] * len(LENGTHS))
     wanted = [[network.draft_logits(block, [7, DRAFT, DRAFT][: index + 1]) for block in blocks] for index in range(3)]
 
-    proposer = BlockProposer(network, operators, torch.arange(1, device="cuda"), None, favours_repetition=False)
+    network = DrafterNetwork(config, weights, paged_operators=operators, max_positions=300)
+    proposer = BlockProposer(network, torch.arange(1, device="cuda"), None, favours_repetition=False)
     cache = PagedKVCache(proposer.kv_shapes, len(LENGTHS), 300, None, network.device, dtype)
     cache.networks[-1].fill_(torch.nan)
     proposer.attach(cache, 512)
@@ -75,7 +76,7 @@ def test_on_the_reference(kind):
 
 
 @pytest.mark.gpu
-@pytest.mark.parametrize("kind", ["windows", "sliding-windows"])
+@pytest.mark.parametrize("kind", ["windows", "sliding-windows", "gemma"])
 def test_on_the_kernels(kernel_gpu, kind):
     from dspark.models.engines.on_cuda.triton_operators import TritonOperators
 
