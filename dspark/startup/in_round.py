@@ -56,7 +56,7 @@ def _find_worker_only_field(pair: ModelPair) -> str | None:
     assert pair.drafter is not None
     if pair.speculative.draft_support is not None:
         return "draft_support"
-    if pair.speculative.draft_reach and not isinstance(pair.drafter.config, CheckpointSpec):
+    if pair.speculative.draft_reach and isinstance(pair.drafter.config, ModelSpec):
         return "this drafter's draft_reach"
     return None
 

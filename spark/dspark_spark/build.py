@@ -285,10 +285,15 @@ def _load_cuda_runner(
     from dspark_spark.cuda_runner.loading import load_runner
 
     max_prefill_tokens = settings.engine.max_num_batched_tokens
-    favours_repetition = settings.options.drafting.copy
+    drafting = settings.options.drafting
     try:
         return load_runner(
-            model, pair.outline, parts.drafter, max_prefill_tokens, favours_repetition=favours_repetition
+            model,
+            pair.outline,
+            parts.drafter,
+            max_prefill_tokens,
+            favours_repetition=drafting.copy,
+            shortlist=drafting.draft_shortlist,
         )
     except ModelConfigError as error:
         parts.close()

@@ -74,20 +74,20 @@ class Shortlists:
         self._falls_back = falls_back
         self._logit_cost = logit_cost
         self._vocab_size = vocab_size
-        self._page_size = max(_MIN_PAGE_SIZE, 1 << ((vocab_size - 1) // _MAX_PAGES).bit_length())
+        self.page_size = max(_MIN_PAGE_SIZE, 1 << ((vocab_size - 1) // _MAX_PAGES).bit_length())
         if leading_ids is None:
             leading_ids = DEFAULT_LEADING_IDS if vocab_size > 2 * DEFAULT_LEADING_IDS else 0
-        starts = np.arange(0, vocab_size, self._page_size)
+        starts = np.arange(0, vocab_size, self.page_size)
         self._ids = np.arange(vocab_size, dtype=np.int32)
         is_leading = starts < (leading_ids or vocab_size)
-        is_trailing = starts > vocab_size - 2 * self._page_size
+        is_trailing = starts > vocab_size - 2 * self.page_size
         self.minimal = self._from_pages(is_leading | is_trailing)
 
     def choose(self, recent: Sequence[int], previous: Shortlist) -> Shortlist:
         """Return the shortlist for the token after `recent`. This is the object `previous` if nothing has changed."""
         pages = self.minimal.pages.copy()
         tokens = np.array(recent, np.int64)
-        token_pages = tokens // self._page_size
+        token_pages = tokens // self.page_size
         pages[token_pages[-FALLBACK_TOKENS:]] = True
         if self._falls_back and np.count_nonzero(pages != self.minimal.pages) >= FALLBACK_PAGES:
             pages[:] = True
@@ -103,7 +103,7 @@ class Shortlists:
         scores = np.where(is_common, -_COMMON_WEIGHT, 0.0)
         # A rare token counts once, since English and code repeat their names.
         distinct, indices = np.unique(newest_first, return_index=True)
-        is_rare = (distinct >= DEFAULT_LEADING_IDS) & ~self.minimal.pages[distinct // self._page_size]
+        is_rare = (distinct >= DEFAULT_LEADING_IDS) & ~self.minimal.pages[distinct // self.page_size]
         scores[indices[is_rare]] = 1.0
         suffix_scores = scores.cumsum()
         return int(suffix_scores.argmax()) + 1 if suffix_scores.max(initial=0) >= _MIN_FOREIGN_SCORE else 0
@@ -117,7 +117,7 @@ class Shortlists:
         """
         pages = self.minimal.pages.copy()
         pages[passage_pages] = True
-        break_even_tokens_per_page = (len(passage_pages) + _PRIOR_TOKENS) * self._page_size * logit_cost
+        break_even_tokens_per_page = (len(passage_pages) + _PRIOR_TOKENS) * self.page_size * logit_cost
         max_gap_pages = _GAP_EVIDENCE_TOKENS / break_even_tokens_per_page
         gaps = np.flatnonzero(np.diff(~pages, prepend=False, append=False)).reshape(-1, 2)
         for start, stop in gaps.tolist():
@@ -137,10 +137,10 @@ class Shortlists:
         """Return the index that selects the tokens of `subset` from logits that were computed for `superset`."""
         if len(subset.ids) == len(superset.ids):
             return slice(None)
-        return subset.pages[superset.pages].repeat(self._page_size)[: len(superset.ids)]
+        return subset.pages[superset.pages].repeat(self.page_size)[: len(superset.ids)]
 
     def _from_pages(self, pages: NDArray[np.bool_]) -> Shortlist:
-        edges = np.flatnonzero(np.diff(pages, prepend=False, append=False)) * self._page_size
+        edges = np.flatnonzero(np.diff(pages, prepend=False, append=False)) * self.page_size
         runs = [range(start, min(stop, self._vocab_size)) for start, stop in edges.reshape(-1, 2).tolist()]
         return Shortlist(pages, runs, np.concatenate([self._ids[run.start : run.stop] for run in runs]))
 

@@ -49,7 +49,6 @@ class VerifierOptions(Struct, frozen=True, kw_only=True):
             "--work-ahead on": drafting.work_ahead is WorkAhead.ON,
             "--stop-below": drafting.stop_below,
             "--draft-block-size": drafting.draft_block_size,
-            "--draft-shortlist": drafting.draft_shortlist,
             "--request-groups 2": self.decoding.request_groups is RequestGroups.TWO,
             "--remember-answers": self.remembering.remember_answers,
             "--answers-folder": self.remembering.answers_folder,

@@ -26,13 +26,16 @@ def load_runner(
     max_prefill_tokens: int,
     *,
     favours_repetition: bool = True,
+    shortlist: int | None = None,
 ) -> CudaRunner:
     """Load the drafter, if there is one, and make room for it in the model's KV caches. Raises ModelConfigError."""
     target = cast(PagedTarget, model)
     has_sampler_kernels = target.decoder.operators.uses_kernels and _try_sampler(target.decoder.network.device)
     if drafter is None:
         return CudaRunner(max_prefill_tokens, has_sampler_kernels)
-    proposer = load_proposer(drafter.config, outline, target.decoder, favours_repetition=favours_repetition)
+    proposer = load_proposer(
+        drafter.config, outline, target.decoder, favours_repetition=favours_repetition, shortlist=shortlist
+    )
     target.drafter_shapes += proposer.kv_shapes
     if layout := model.description.layout:  # a stored prefix has this drafter's entries too
         identity = drafter.config.compatibility(outline, tokenizer_hash(outline.tokenizer())).draft_identity

@@ -119,7 +119,7 @@ def test_a_drafter_that_needs_a_worker_gets_one(gpu, tiny_pair, tmp_path, capsys
 
 def test_a_hybrid_with_experts_runs_its_mtp_head_inside_the_round(gpu, tmp_path):
     target = write_target_with_mtp_head(tmp_path / "hybrid", experts=True)
-    pair = resolve(target, {"method": "mtp"}).pair
+    pair = resolve(target, {"method": "mtp", "draft_reach": 64}).pair
     assert (pair.engine.name, pair.drafts_in_round) == ("cuda", True)
 
 
@@ -133,11 +133,10 @@ def test_a_draft_model_that_the_engine_lacks_and_any_drafter_beside_torch_get_a_
     ("options", "named"),
     [
         ({}, None),
-        ({"drafting": DraftingOptions(copy=False, stop_below=0.0, work_ahead=WorkAhead.OFF, draft_shortlist=0)}, None),
+        ({"drafting": DraftingOptions(copy=False, stop_below=0.0, work_ahead=WorkAhead.OFF, draft_shortlist=9)}, None),
         ({"drafting": DraftingOptions(stop_below=0.3)}, "--stop-below"),
         ({"drafting": DraftingOptions(work_ahead=WorkAhead.ON)}, "--work-ahead on"),
         ({"drafting": DraftingOptions(draft_block_size=5)}, "--draft-block-size"),
-        ({"drafting": DraftingOptions(draft_shortlist=100)}, "--draft-shortlist"),
         ({"decoding": DecodingOptions(request_groups=RequestGroups.TWO)}, "--request-groups 2"),
         ({"remembering": AnswerMemoryOptions(remember_answers=True)}, "--remember-answers"),
     ],

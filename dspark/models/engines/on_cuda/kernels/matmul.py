@@ -93,6 +93,22 @@ class Tiling(NamedTuple):
         return self.tiles[-1]
 
 
+class WantedOutputs(NamedTuple):
+    """Which outputs of each row are wanted: `groups` [rows, groups] is nonzero for `group_size` neighbours at a time.
+
+    All other outputs are minus infinity, and a tile without a wanted output reads no weights.
+    """
+
+    groups: Tensor
+    group_size: int
+
+
+@triton.jit
+def _are_wanted(wanted_groups, rows, row_count, outputs, out_features, GROUP_SIZE: tl.constexpr):
+    offsets = rows[:, None] * tl.cdiv(out_features, GROUP_SIZE) + outputs[None, :] // GROUP_SIZE
+    return tl.load(wanted_groups + offsets, (rows[:, None] < row_count) & (outputs[None, :] < out_features), 0) != 0
+
+
 @triton.jit(do_not_specialize=["row_count"])
 def _multiply(
     x,
@@ -101,6 +117,7 @@ def _multiply(
     factors,
     bias,
     residual,
+    wanted_groups,
     y,
     row_count,
     out_features,
@@ -112,6 +129,7 @@ def _multiply(
     HAS_WHOLE_STEPS: tl.constexpr,
     IS_TRANSPOSED: tl.constexpr,
     GATE: tl.constexpr,
+    GROUP_SIZE: tl.constexpr,
 ):
     # A gated product needs two rows of the weights for each output, which take alternate columns of the tile.
     PARTS: tl.constexpr = 1 if GATE is None else 2
@@ -125,11 +143,17 @@ def _multiply(
     columns = tl.arange(0, COLUMNS)
     weight_rows = tl.minimum(first_output + columns // PARTS, out_features - 1) + columns % PARTS * out_features
 
+    outputs = first_output + tl.arange(0, OUTPUTS)
+    read_features = in_features
+    if wanted_groups is not None:
+        is_wanted = _are_wanted(wanted_groups, rows, row_count, outputs, out_features, GROUP_SIZE)
+        read_features = in_features * tl.max(is_wanted.to(tl.int32))
+
     features = tl.arange(0, FEATURES)
     is_row = rows[:, None] < row_count
     x_tile = x + rows[:, None].to(tl.int64) * in_features + features[None, :]
     sums = tl.zeros((COLUMNS, ROWS) if IS_TRANSPOSED else (ROWS, COLUMNS), tl.float32)
-    for start in range(0, in_features, FEATURES):
+    for start in range(0, read_features, FEATURES):
         is_input = is_row if HAS_WHOLE_STEPS else is_row & (features[None, :] < in_features - start)
         inputs = tl.load(x_tile + start, is_input, 0.0)
         weights = load_weights(codes, scales, weight_rows, start, in_features, FORMAT, FEATURES, HAS_WHOLE_STEPS)
@@ -142,11 +166,12 @@ def _multiply(
         result = gate * tl.sigmoid(gate_logit) * up
     else:
         result = total
-    outputs = first_output + tl.arange(0, OUTPUTS)
     offsets = rows[:, None].to(tl.int64) * out_features + outputs[None, :]
     is_output = is_row & (outputs[None, :] < out_features)
     if residual is not None:
         result += tl.load(residual + offsets, is_output, 0.0).to(tl.float32)
+    if wanted_groups is not None:
+        result = tl.where(is_wanted, result, -float("inf"))
     tl.store(y + offsets, result.to(y.dtype.element_ty), is_output)
 
 
@@ -159,6 +184,7 @@ def multiply(
     gate: str | None,
     dtype: torch.dtype,
     tile: Tile,
+    wanted: WantedOutputs | None = None,
 ) -> Tensor:
     """Return `x @ weight.T + bias + residual` in `dtype`. All tensors are contiguous, and `tile` is a `Tile`.
 
@@ -179,6 +205,7 @@ def multiply(
         weight.factors,
         bias,
         residual,
+        wanted.groups if wanted else None,
         y,
         row_count,
         out_features,
@@ -190,6 +217,7 @@ def multiply(
         HAS_WHOLE_STEPS=in_features % features == 0,
         IS_TRANSPOSED=is_transposed,
         GATE=gate,
+        GROUP_SIZE=wanted.group_size if wanted else 1,
         num_warps=warps,
         num_stages=stages,
     )
