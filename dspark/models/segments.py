@@ -232,3 +232,10 @@ class WindowTarget(RecurrentTarget, Protocol):
 
     def starts(self, cache: Any, slot: int) -> range:
         """Return the positions whose windows the slot still holds. A segment may start or a state be saved there."""
+
+
+class PagedWindowTarget(WindowTarget, Protocol):
+    """A `WindowTarget` whose description also has `is_paged`. A `copy_kv` from 0 shares the source's window too."""
+
+    def new_cache(self, slots: int, length: int, pool: int | None = None, max_prefill_tokens: int | None = None) -> Any:
+        """Create a KV cache. Its windows save memory only with `max_prefill_tokens`, which bounds a pass's prompts."""

@@ -1,7 +1,7 @@
 """Plans the memory of the engine `cuda`, whose KV cache is one pool of pages that is allocated at the start.
 
 Like `plan`, this is pure arithmetic, and keeps the sizes that the user has given. A *slot* holds one running request.
-It takes pages only as that request grows, so only a model with recurrent states pays much for a slot.
+It takes pages only as that request grows, so only a model with recurrent states or sliding windows pays much for one.
 
 1. Take the longest context that fits. Drop an optional drafter if the target needs its memory.
 2. Add as many slots as are useful.
@@ -18,7 +18,13 @@ from copy import replace
 from msgspec import Struct
 
 from dspark.models.engines.footprint import Footprint
-from dspark.models.engines.on_cuda.sizes import LOOKAHEAD_TOKENS, PAGE_TOKENS, count_sampled_rows
+from dspark.models.engines.on_cuda.sizes import (
+    LOOKAHEAD_TOKENS,
+    PAGE_TOKENS,
+    WINDOW_ROLLBACK_TOKENS,
+    count_sampled_rows,
+    count_window_pages,
+)
 from dspark.sampling.on_device.sizes import count_sampler_bytes
 from dspark.startup import plan
 from dspark.startup.capacity import VERIFIER_SLOTS
@@ -80,23 +86,43 @@ class _PagedLayout(Struct, frozen=True):
 
     @property
     def has_states(self) -> bool:
-        """Whether each slot has a recurrent state, which may take as much memory as thousands of tokens."""
-        return self.base.target.slot_bytes > 0
+        """Whether each slot has a recurrent state or a window, which may take as much memory as thousands of tokens."""
+        return self.base.target.slot_bytes > 0 and self.base.shape.max_context > self.base.target.ring_positions
 
     @property
     def position_bytes(self) -> int:
+        """The VRAM for each token of the pool, without the target's layers that keep only a sliding window."""
         return sum(model.position_bytes for model in self._paged_models)
 
     @property
-    def slot_bytes(self) -> int:
-        """The VRAM that a slot takes at any length, which is mostly a recurrent state."""
-        return sum(model.slot_bytes for model in self._paged_models)
+    def _state_bytes(self) -> int:
+        """The VRAM that a slot takes outside the pool, which is mostly a recurrent state."""
+        target = self.base.target
+        window_bytes = target.slot_bytes if target.ring_positions else 0
+        return sum(model.slot_bytes for model in self._paged_models) - window_bytes
+
+    @property
+    def useful_slot_tokens(self) -> int:
+        """The pool's tokens for each slot. States and windows may take as much memory as those tokens, but no more."""
+        slot_bytes = sum(model.slot_bytes for model in self._paged_models) if self.has_states else 0
+        equivalent_tokens = slot_bytes // max(self.position_bytes, 1)
+        return min(self.base.shape.max_context, max(USEFUL_SLOT_TOKENS, equivalent_tokens))
 
     @property
     def pool_bytes(self) -> int:
         shape = self.base.shape
         tokens = shape.kv_cache_tokens + _SLACK_TOKENS + shape.slots * _SLACK_TOKENS_PER_SLOT
-        return tokens * self.position_bytes
+        return tokens * self.position_bytes + self._count_window_bytes(tokens)
+
+    def _count_window_bytes(self, pool_tokens: int) -> int:
+        """Return the VRAM of the target's sliding-window layers, which never have more pages than the others."""
+        target = self.base.target
+        if not target.ring_positions:
+            return 0
+        window = target.ring_positions - WINDOW_ROLLBACK_TOKENS
+        position_bytes = target.slot_bytes // (count_window_pages(window) * PAGE_TOKENS)
+        page_count = 1 + count_window_pages(window, self.base.shape.slots, target.micro_batch_tokens)
+        return min(page_count * PAGE_TOKENS, pool_tokens) * position_bytes
 
     @property
     def gpu_bytes(self) -> float:
@@ -115,7 +141,7 @@ class _PagedLayout(Struct, frozen=True):
         )
         workers = self.base.drafter.workers
         worker_bytes = sum(gpu_usage(worker, shape).total_bytes + gpu_overhead_bytes(worker) for worker in workers)
-        state_bytes = shape.slots * self.slot_bytes
+        state_bytes = shape.slots * self._state_bytes
         return _DRIVER_BYTES + weight_bytes + buffer_bytes + self.pool_bytes + state_bytes + worker_bytes
 
     @property
@@ -265,8 +291,7 @@ def _add_slots(layout: _PagedLayout) -> _PagedLayout:
     slots, context_tokens, pool_tokens = layout.base.shape
     if layout.base.request.slots is not AUTO:
         return layout
-    # Recurrent states may take as much memory as the pages, but no more.
-    slot_tokens = min(context_tokens, max(USEFUL_SLOT_TOKENS, layout.slot_bytes // layout.position_bytes))
+    slot_tokens = layout.useful_slot_tokens
     max_pool_tokens = layout.limit_pool_tokens(MAX_SLOTS)
     has_workers = bool(layout.base.drafter.workers)
     max_slots = max(VERIFIER_SLOTS, 0 if has_workers else min(max_pool_tokens // slot_tokens, MAX_SLOTS))
@@ -279,7 +304,7 @@ def _add_slots(layout: _PagedLayout) -> _PagedLayout:
         is_cheap = larger.base.shape.slots <= VERIFIER_SLOTS and not has_workers and not layout.has_states
         return larger.fits() if is_cheap else layout.can_grow_to(larger)
 
-    return largest_fitting(layouts, fits)
+    return largest_fitting([layout, *layouts], fits)
 
 
 def _enlarge_pool(layout: _PagedLayout) -> _PagedLayout:

@@ -128,6 +128,31 @@ def test_recurrent_states_cost_neither_the_context_nor_the_cards_last_tenth():
         assert gpu_gib(plan) <= max(0.9 * total_gib, gpu_gib(two_slots))
 
 
+def test_sliding_windows_hold_far_more_tokens_and_never_cost_more_than_whole_texts():
+    gemma = replace(LLAMA_8B, windows=(1024, 1024, 1024, 0) * 8)
+    target = engine(gemma, name="cuda").footprint()
+    plan = planned(80, target=target, slots=32)
+    window_tokens = 64 + 32 * (1024 + 128) + target.micro_batch_tokens
+    assert plan.pool_bytes == (plan.shape.kv_cache_tokens + 256 + 32 * 160) * 32768 + window_tokens * 98304
+    assert plan.shape.kv_cache_tokens > 3.5 * planned(80, slots=32).shape.kv_cache_tokens
+    assert planned(80, target=target).shape.kv_cache_tokens > 2 * planned(80).shape.kv_cache_tokens
+    assert planned(30, target=target, slots=256).shape == planned(30, slots=256).shape
+    assert planned(30, target=target, max_context=1024).shape == planned(30, max_context=1024).shape
+
+
+def test_sliding_windows_fit_every_card_that_whole_texts_fit():
+    target = engine(replace(LLAMA_8B, windows=(1024, 1024, 1024, 0) * 8), name="cuda").footprint()
+    for total_gib in (sixteenths / 16 for sixteenths in range(16 * 16, 19 * 16)):
+        assert planned(total_gib, target=target).fits >= planned(total_gib).fits
+
+
+def test_a_model_whose_layers_all_have_a_window_gets_a_full_context_for_each_slot():
+    plan = planned(80, target=engine(replace(LLAMA_8B, windows=(4096,) * 32), name="cuda").footprint())
+    assert plan.fits
+    assert plan.shape.slots > 64
+    assert plan.shape.kv_cache_tokens == plan.shape.slots * 131072
+
+
 def test_a_server_that_shares_its_gpu_leaves_room_unless_the_user_has_sized_it():
     shared = {"shares_gpu": True}
     plan = planned(80, server=shared)

@@ -33,6 +33,8 @@ class HeadSizes(NamedTuple):
     heads: int
     kv_heads: int
     head_dim: int
+    window: int = 0
+    """The sliding window of layers that keep only its pages (`paged_windows`), or 0."""
 
 
 class AttentionPlan(NamedTuple):

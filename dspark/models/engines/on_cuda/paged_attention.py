@@ -4,7 +4,7 @@ A *slot* is one request's part of the KV cache, and its *block table* lists its 
 """
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from functools import cached_property, partial
 from itertools import groupby
 from typing import NamedTuple
@@ -51,7 +51,7 @@ class PagedOperators(Operators):
         attended: Tensor = _attend_by_request(
             queries,
             attention.find_pages(layer).pages,
-            attention.cache.block_tables,
+            attention.find_block_tables(layer),
             attention.tokens.slots,
             attention.find_keys(layer),
             attention.scale_for(queries),
@@ -107,7 +107,7 @@ class PagedAttention:
     """The `Attention` of one pass of one network.
 
     `find_pages` returns a layer's pages, and `find_keys` what the tokens attend to there. `scale` multiplies the
-    scores, and defaults to the usual head_dim ** -0.5.
+    scores, and defaults to the usual head_dim ** -0.5. The pages of the `windowed_kinds` of heads are window pages.
     """
 
     def __init__(
@@ -118,6 +118,8 @@ class PagedAttention:
         find_pages: Callable[[int], LayerPages],
         find_keys: Callable[[int], KeyRange],
         scale: float | None = None,
+        *,
+        windowed_kinds: Container[int] = (),
     ) -> None:
         self.cache = cache
         self.tokens = tokens
@@ -125,6 +127,9 @@ class PagedAttention:
         self.find_keys = find_keys
         self._operators = operators
         self._scale = scale
+        self._windowed_kinds = windowed_kinds
+        self._entries: dict[bool, tuple[Tensor, Tensor]] = {}
+        """Each token's page and its offset in that page, by whether that is a window page."""
 
     def __call__(self, layer: int, q: Tensor, new: tuple[Tensor, Tensor] | None, sinks: Tensor | None) -> Tensor:
         if new is not None:
@@ -133,17 +138,28 @@ class PagedAttention:
 
     def store(self, layer: int, keys: Tensor, values: Tensor) -> None:
         """Write the tokens' keys and values [tokens, kv_heads, head_dim] to their pages."""
-        pages, offsets = self._entries
+        is_windowed = self._is_windowed(layer)
+        if is_windowed not in self._entries:
+            positions = self.tokens.positions
+            pages = self.find_block_tables(layer)[self.tokens.slots, positions // PAGE_TOKENS]
+            self._entries[is_windowed] = pages.long(), positions % PAGE_TOKENS
+        pages, offsets = self._entries[is_windowed]
         self.find_pages(layer).pages[pages, :, :, offsets] = torch.stack([keys, values], dim=1)
 
     def scale_for(self, queries: Tensor) -> float:
         return self._scale or 1 / math.sqrt(queries.shape[-1])
 
+    def find_block_tables(self, layer: int) -> Tensor:
+        """Return the block tables that index the layer's pages."""
+        return self._window_tables if self._is_windowed(layer) else self.cache.block_tables
+
+    def _is_windowed(self, layer: int) -> bool:
+        return self.find_pages(layer).head_kind in self._windowed_kinds
+
     @cached_property
-    def _entries(self) -> tuple[Tensor, Tensor]:
-        """Each token's page, and its offset in that page."""
-        positions = self.tokens.positions
-        return self.cache.block_tables[self.tokens.slots, positions // PAGE_TOKENS].long(), positions % PAGE_TOKENS
+    def _window_tables(self) -> Tensor:
+        assert self.cache.windows is not None
+        return self.cache.windows.translate(self.cache.block_tables)
 
 
 def causal_keys(positions: Tensor, window_of_layer: Callable[[int], int]) -> Callable[[int], KeyRange]:

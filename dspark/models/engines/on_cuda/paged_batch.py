@@ -47,10 +47,9 @@ class SegmentArrays(NamedTuple):
     def reserving(cls, cache: PagedKVCache, segments: Sequence[Segment]) -> SegmentArrays:
         """Convert the segments, reserve the pages that they write, and plan their recurrent states.
 
-        The states count as advanced from here on, so a pass that fails loses them. Raises MemoryError.
+        States and windows count as advanced from here on, so a pass that fails loses them. Raises MemoryError.
         """
-        for segment in segments:
-            cache.reserve(segment.slot, segment.start, segment.start + len(segment.tokens))
+        cache.reserve_pass(segments)
         arrays = cls.of(segments)
         if cache.recurrent is None:
             return arrays
@@ -93,7 +92,7 @@ class PagedBatch:
         self._stretches = MirroredTable(1 + max_tokens, STRETCH_WORDS, device, torch.int32) if is_recurrent else None
         self.ids = self._tokens.on_device[:, _ID]
         """The staged token ids. A drafter on the device writes its drafts here."""
-        self._planned_shape: tuple[bytes, ...] = ()
+        self._planned_shape: list[bytes] = []
 
     def stage(
         self,
@@ -111,7 +110,7 @@ class PagedBatch:
         which is more than that before its segment. The padding begins with `padding_ids`, and goes on with zeros.
         """
         slots, starts, token_counts, ids, stretches = segments
-        first_spans = np.maximum(starts - window, 0) // SPAN_TOKENS if window else np.zeros_like(starts)
+        first_spans_by_kind = [_find_first_spans(starts, sizes.window or window) for sizes in self._head_kinds]
         end_spans = (starts + token_counts + (lookahead_tokens + SPAN_TOKENS - 1)) // SPAN_TOKENS
         token_count = len(ids)
         tokens = self._tokens.edit()
@@ -120,10 +119,10 @@ class PagedBatch:
         tokens[:token_count, _SLOT] = slots.repeat(token_counts)
         tokens[token_count:padded_count] = 0, 0, cache.padding_slot, *_PADDING_PARTS * len(self._head_kinds)
         tokens[token_count : token_count + len(padding_ids), _ID] = padding_ids
-        shape = token_counts.tobytes(), first_spans.tobytes(), end_spans.tobytes()
+        shape = [array.tobytes() for array in (token_counts, end_spans, *first_spans_by_kind)]
         if shape != self._planned_shape:  # most decoding steps keep the plan of the step before
             for kind, (sizes, item_table) in enumerate(zip(self._head_kinds, self._items, strict=True)):
-                plan = attention_plan.plan_attention(sizes, token_counts, first_spans, end_spans)
+                plan = attention_plan.plan_attention(sizes, token_counts, first_spans_by_kind[kind], end_spans)
                 tokens[:token_count, _FIRST_PLAN_COLUMN + 2 * kind] = plan.first_parts
                 tokens[:token_count, _FIRST_PLAN_COLUMN + 2 * kind + 1] = plan.part_counts
                 items = item_table.edit()
@@ -145,3 +144,7 @@ class PagedBatch:
         ids, positions, slots, *parts = columns.unbind()
         plans = [DevicePlan(items.on_device, *parts[2 * kind : 2 * kind + 2]) for kind, items in enumerate(self._items)]
         return PagedTokens(ids, positions, slots, plans, self._stretches.on_device if self._stretches else None)
+
+
+def _find_first_spans(starts: Int64s, window: int) -> Int64s:
+    return np.maximum(starts - window, 0) // SPAN_TOKENS if window else np.zeros_like(starts)

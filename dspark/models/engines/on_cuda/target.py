@@ -13,7 +13,7 @@ from dspark.models.engines.on_cuda import trial
 from dspark.models.engines.on_cuda.paged_attention import PagedOperators
 from dspark.models.engines.on_cuda.paged_cache import KvShape, PagedKVCache
 from dspark.models.engines.on_cuda.paged_decoder import PagedDecoder
-from dspark.models.engines.on_cuda.sizes import describe_paged_decoder
+from dspark.models.engines.on_cuda.sizes import choose_window, describe_paged_decoder
 from dspark.models.engines.on_torch.device_logits import PassDownload
 from dspark.models.engines.on_torch.loading import load_target
 from dspark.models.files.target_source import TargetSource
@@ -27,7 +27,7 @@ class PagedTarget:
     def __init__(self, decoder: PagedDecoder) -> None:
         network = decoder.network
         self.decoder = decoder
-        self.description = describe_paged_decoder(network.config)
+        self.description = describe_paged_decoder(network.config, decoder.window)
         self.kernels = decoder.operators.name
         self.drafter_shapes: list[KvShape] = []
         """The sizes of a local drafter's KV entries, which each new cache holds beside the target's."""
@@ -49,12 +49,14 @@ class PagedTarget:
             torch.set_num_threads(threads)
         operators = operators or trial.choose_operators(torch.device(device), source)
         network = load_target(source, device=device, dtype=dtype, max_positions=max_positions, operators=operators)
-        decoder = PagedDecoder(network, operators)
+        decoder = PagedDecoder(network, operators, window=choose_window(network.config, max_positions))
         trial.compile_kernels(decoder)
         return cls(decoder)
 
-    def new_cache(self, slots: int, length: int, pool: int | None = None) -> PagedKVCache:
-        return self.decoder.new_cache(slots, length, pool, self.drafter_shapes)
+    def new_cache(
+        self, slots: int, length: int, pool: int | None = None, max_prefill_tokens: int | None = None
+    ) -> PagedKVCache:
+        return self.decoder.new_cache(slots, length, pool, self.drafter_shapes, max_prefill_tokens)
 
     def copy_kv(self, cache: PagedKVCache, source: int, slot: int, count: int, start: int = 0) -> None:
         cache.share(source, slot, count, start)
@@ -72,13 +74,15 @@ class PagedTarget:
 
     @torch.inference_mode()
     def save_state(self, cache: PagedKVCache, slot: int, position: int) -> Saved:
-        assert cache.recurrent is not None
-        return cache.recurrent.save(slot, position)
+        return cache.save_state(slot, position)
 
     @torch.inference_mode()
     def restore_state(self, cache: PagedKVCache, state: Saved, slot: int) -> None:
-        assert cache.recurrent is not None
-        cache.recurrent.restore(state, slot)
+        cache.restore_state(state, slot)
+
+    def starts(self, cache: PagedKVCache, slot: int) -> range:
+        assert cache.windows is not None
+        return cache.windows.tracker.starts(slot)
 
     def free_slot(self, cache: PagedKVCache, slot: int, keep: int = 0) -> None:
         cache.free(slot, keep)

@@ -80,6 +80,7 @@ class DiskTier:
         self._files = files
         self._model = model
         self._cache = cache
+        cache.has_disk_tier = True
         self._recurrent = target.saves_states
         self._contexts = contexts
         self._taps = contexts.client.taps if contexts else None

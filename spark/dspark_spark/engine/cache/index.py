@@ -91,6 +91,8 @@ class CachedText(Struct, eq=False):
     """The positions of the prompt at which later prompts are likely to branch off, if the target has states."""
     spare_checkpoints: set[int] = set()
     """The positions at which the request saves a state only if the RAM tier has free memory."""
+    postponed_checkpoint: int = 0
+    """The position of a state that `WindowCache` saves only if the request outgrows its first window, or 0."""
 
     def __post_init__(self) -> None:
         self.hash_new_blocks()

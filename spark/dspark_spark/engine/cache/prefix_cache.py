@@ -18,11 +18,11 @@ Besides KV entries, a hit may need three things, and ends where one of them is m
 """
 
 import math
-from typing import NamedTuple
+from typing import Any, NamedTuple, cast
 
 from dspark.models.message_ends import UNSTABLE_TAIL_TOKENS
 from dspark.models.saved import pool_slack
-from dspark.models.segments import Taps, Target
+from dspark.models.segments import PagedWindowTarget, Taps, Target
 from dspark_spark.drafting.kept_contexts import KeptContexts
 from dspark_spark.drafting.tap_store import BLOCK
 from dspark_spark.engine.cache.config import CacheConfig
@@ -47,6 +47,13 @@ class PrefixHit(NamedTuple):
     """The taps of the hit's last, partial block. The cache of taps gives a request only whole blocks."""
 
 
+def _make_kv_cache(model: Target, config: CacheConfig, pool_tokens: int | None) -> Any:
+    sizes = config.slots, config.slot_tokens, pool_tokens
+    if model.description.is_paged and model.description.window:
+        return cast(PagedWindowTarget, model).new_cache(*sizes, max_prefill_tokens=config.max_num_batched_tokens)
+    return model.new_cache(*sizes)
+
+
 class PrefixCache:
     """The owner of the target's KV cache, which knows the text that each slot holds.
 
@@ -58,11 +65,13 @@ class PrefixCache:
         self._config = config
         self._taps = taps
         self._cuts_anywhere = model.description.cuts_anywhere
+        self.has_disk_tier = False
+        """Whether a `DiskTier` stores this cache's prompts, and so needs their states at once."""
         self.index = PrefixIndex(taps if config.enabled else None, model.description.saves_states)
         pool_with_slack = config.kv_cache_tokens
         if pool_with_slack:
             pool_with_slack += pool_slack(config.slots, config.max_drafts, config.piece_tokens)
-        self.kv_cache = model.new_cache(config.slots, config.slot_tokens, pool_with_slack)
+        self.kv_cache = _make_kv_cache(model, config, pool_with_slack)
         self.slot_tokens = config.slot_tokens
         self.pool = KVPool(model, self.kv_cache, config.slots, config.kv_cache_tokens)
         self.transfers = TransferQueue(model, self.kv_cache, self.pool, config.piece_tokens)

@@ -34,8 +34,8 @@ MAX_OFFLOADED_TEXTS = 256
 MAX_COPIED_PER_UNIQUE_TOKEN = 64
 """A text is offloaded only if at least one in this many of its tokens is unique. Otherwise recomputing is cheaper."""
 MAX_QUEUED_COPIES = 4
-"""A paged target offloads no text behind this many copies. Its hundreds of slots can change hands faster than their
-texts can be copied, and each new request waits for the copy out of its slot."""
+"""A paged target offloads no text behind this many copies of texts. Its hundreds of slots can change hands faster than
+their texts can be copied, and each new request waits for the copy out of its slot."""
 SCORES_DIVISOR = 8
 """The logprobs of prompts take at most one part in this many of the tier. They are useless without KV entries."""
 
@@ -141,9 +141,8 @@ class RamTier:
             keep_tokens: the leading tokens that stay in the slot, unless more than that can be offloaded.
         """
         target = self._model.description
-        is_congested = (
-            target.is_paged and sum(not each.is_link for each in self._transfers.pending) >= MAX_QUEUED_COPIES
-        )
+        text_copies = [each for each in self._transfers.pending if not each.is_link and each.state_position is None]
+        is_congested = target.is_paged and len(text_copies) >= MAX_QUEUED_COPIES
         if self.capacity_bytes and text.cached_tokens and target.saves_prefixes and not is_congested:
             fitting_tokens = self._count_fitting_tokens(text, pinned)
             if fitting_tokens < text.cached_tokens:

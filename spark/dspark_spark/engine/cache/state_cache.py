@@ -113,16 +113,21 @@ class StateCache(PrefixCache):
         return hit
 
     def _set_up_states(self, sequence: Sequence, text: CachedText, hit: PrefixHit) -> None:
+        self._queue_state(hit, sequence.slot)
         if self._claimed_buffer is not None:
-            self.transfers.add_state(self._claimed_buffer, sequence.slot, hit.length)
             self.ram_tier.unpin_state(self._claimed_buffer)
             self._claimed_buffer = None
-        elif hit.state is not None and hit.state.slot != sequence.slot:
-            buffer = self.ram_tier.reserve_state(hit.length)
-            self.transfers.add_state(hit.state.slot, buffer, hit.length)
-            self.transfers.add_state(buffer, sequence.slot, hit.length)
         expected = self._plan_checkpoints(sequence, text)
         self._prune_inherited_states(text, expected, hit.length)
+
+    def _queue_state(self, hit: PrefixHit, slot: int) -> None:
+        """Queue the transfers that bring the hit's state into the slot, if it is not there."""
+        if self._claimed_buffer is not None:
+            self.transfers.add_state(self._claimed_buffer, slot, hit.length)
+        elif hit.state is not None and hit.state.slot != slot:
+            buffer = self.ram_tier.reserve_state(hit.length)
+            self.transfers.add_state(hit.state.slot, buffer, hit.length)
+            self.transfers.add_state(buffer, slot, hit.length)
 
     def _find_transient_states(
         self, sequence: Sequence, text: CachedText, matches: Matches

@@ -109,12 +109,12 @@ class TransferQueue:
         self._pool = pool
         self._blocked: dict[int, list[KvTransfer]] = {}
         """The transfers that each blocked slot waits for. The slots are in their order of arrival."""
-        self._invalid_slots: set[int] = set()
+        self._invalid_locations: set[Location] = set()
         self._piece_numbers = itertools.count()
 
     @property
     def busy(self) -> bool:
-        return bool(self.pending or self._blocked or self._invalid_slots)
+        return bool(self.pending or self._blocked or self._invalid_locations)
 
     def count_shareable(self, length: int) -> int:
         """Count the cells of a hit of `length` tokens that two slots can share instead of copying them.
@@ -166,7 +166,11 @@ class TransferQueue:
 
         The next `advance` reports it as lost, together with everything that was to be copied from it.
         """
-        self._invalid_slots.add(slot)
+        self._invalid_locations.add(slot)
+
+    def make_ready_links(self) -> None:
+        """Carry out the links that wait for no earlier transfer. The next `advance` reports what is lost by that."""
+        self._invalid_locations |= self._make_links()
 
     def block(self, slot: int, transfers: list[KvTransfer] | None = None) -> None:
         """Block the slot's request until it has its memory in the KV pool and the `transfers` are complete.
@@ -208,9 +212,9 @@ class TransferQueue:
         spent_tokens = 0 if has_time else self.piece_tokens
         freeing_budget = FREED_PIECES * self.piece_tokens
         lost: set[Location] = set()
-        for slot in self._invalid_slots:
-            lost |= self._cancel_dependents(slot, self.pending)
-        self._invalid_slots.clear()
+        for location in self._invalid_locations:
+            lost |= self._cancel_dependents(location, self.pending)
+        self._invalid_locations.clear()
         while True:
             lost |= self._make_links()
             max_freed = sum(self._pool.allocated) if self._exceeds_slack() else freeing_budget

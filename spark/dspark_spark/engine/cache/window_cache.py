@@ -6,6 +6,9 @@ end. That copy is saved and restored like the recurrent *state* of a `StateCache
 A hit can also end where no state was saved, in two cases. The ring buffer of a slot may still hold the hit's window,
 since it is somewhat larger than one window. Or a later state was saved within the first window, and so holds all
 earlier positions too. Short texts therefore need no checkpoints at which states are saved.
+
+A paged target has pages in place of a ring buffer. A *link*, by which a slot shares the pages of another, then also
+shares the window that the other still holds, so that nothing is copied.
 """
 
 from typing import cast
@@ -13,7 +16,7 @@ from typing import cast
 from dspark.models.segments import WindowTarget
 from dspark.process.hardware.device_health import try_kv_transfer
 from dspark_spark.drafting.tap_store import BLOCK
-from dspark_spark.engine.cache.index import CachedState, CachedText
+from dspark_spark.engine.cache.index import CachedState, CachedText, round_down
 from dspark_spark.engine.cache.prefix_cache import PrefixHit
 from dspark_spark.engine.cache.slot_table import Matches
 from dspark_spark.engine.cache.state_cache import StateCache
@@ -27,11 +30,30 @@ class WindowCache(StateCache):
     def _claim_hit(self, text: CachedText, matches: Matches, hit: PrefixHit) -> PrefixHit:
         """Copy the hit's window at once if a running request's next pass may overwrite it."""
         state = hit.state
-        if state is not None and state.buffer is None and state.slot in self.running:
+        if state is not None and self._may_be_overwritten(state) and not self._model.description.is_paged:
             state.buffer = self._copy_window(hit.source, state.slot, hit.length)
             if state.buffer is None:
                 hit = PrefixHit(CachedText())
         return super()._claim_hit(text, matches, hit)
+
+    def _queue_state(self, hit: PrefixHit, slot: int) -> None:
+        """Let a paged target share the window, unless the link must wait until the slot's old text is offloaded."""
+        if hit.state is None or not self._model.description.is_paged:
+            super()._queue_state(hit, slot)
+            return
+        self.transfers.make_ready_links()
+        is_linked = all(transfer.destination != slot for transfer in self.transfers.pending)
+        if is_linked and hit.length in cast(WindowTarget, self._model).starts(self.kv_cache, slot):
+            return
+        if hit.state.slot == slot or not self._may_be_overwritten(hit.state):
+            super()._queue_state(hit, slot)
+        elif (buffer := self._copy_window(hit.source, hit.state.slot, hit.length)) is not None:
+            self.transfers.add_state(buffer, slot, hit.length)
+        else:
+            self.transfers.invalidate(slot)
+
+    def _may_be_overwritten(self, state: CachedState) -> bool:
+        return state.buffer is None and state.slot in self.running
 
     def _copy_window(self, source: CachedText, slot: int, position: int) -> HostBuffer | None:
         """Return a buffer with the window that ends at `position`, or None if memory does not suffice."""
@@ -39,6 +61,29 @@ class WindowCache(StateCache):
         buffer.key = (source, position)
         buffer.pieces[0] = try_kv_transfer(cast(WindowTarget, self._model).save_state, self.kv_cache, slot, position)
         return None if buffer.pieces[0] is None else buffer
+
+    def _plan_checkpoints(self, sequence: Sequence, text: CachedText) -> set[int]:
+        """Postpone the checkpoints of a short prompt on a paged target, where a copy to RAM stalls many streams.
+
+        The slot serves all of them until the text outgrows its first window, and most such requests end before that.
+        """
+        expected_positions = super()._plan_checkpoints(sequence, text)
+        in_prompt = [position for position in sequence.checkpoints if position <= text.prompt_length]
+        can_postpone = self._model.description.is_paged and not self.has_disk_tier and self._taps is None
+        if can_postpone and in_prompt and text.prompt_length < self._first_window_end:
+            text.postponed_checkpoint = in_prompt[-1]  # its state serves the earlier ones too
+            sequence.checkpoints = [self._first_window_end]
+        return expected_positions
+
+    def _save_state(self, sequence: Sequence, position: int) -> None:
+        _, text = self.running[sequence.slot]
+        if text.postponed_checkpoint and position == self._first_window_end:
+            position = text.postponed_checkpoint
+        super()._save_state(sequence, position)
+
+    @property
+    def _first_window_end(self) -> int:
+        return round_down(self._model.description.window, BLOCK)
 
     def _find_transient_states(
         self, sequence: Sequence, text: CachedText, matches: Matches

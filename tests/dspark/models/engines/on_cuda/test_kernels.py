@@ -70,6 +70,7 @@ def test_logits_agree_with_transformers(kernel_gpu, tmp_path, name):
 def test_a_token_has_equal_bits_however_it_is_computed(kernel_gpu, tmp_path, monkeypatch, window):
     heads = {"num_attention_heads": 2, "num_key_value_heads": 1, "max_position_embeddings": 512}
     _, model = load(Case("Mistral", {"num_hidden_layers": 2, "sliding_window": window, **heads}), tmp_path)
+    assert model.description.window == (window or 0)
     cache = model.new_cache(3, 300)
     for network in cache.networks:
         network.fill_(torch.nan)  # what earlier requests may have left
@@ -87,8 +88,11 @@ def test_a_token_has_equal_bits_however_it_is_computed(kernel_gpu, tmp_path, mon
     assert torch.equal(logits_of(model, cache, [wrong_drafts], [5]), wanted[:1])
 
     saved = model.save_kv(cache, 1, start)
+    saved_window = window and model.save_state(cache, 1, start)
     model.free_slot(cache, 1)
     model.restore_kv(cache, saved, 2, start)
+    if window:
+        model.restore_state(cache, saved_window, 2)
     batch = [Segment(1, 0, TOKENS[100:170]), Segment(2, start, TOKENS[start:end]), Segment(0, end, [5])]
     assert torch.equal(logits_of(model, cache, batch, range(70, 74)), wanted)
 
