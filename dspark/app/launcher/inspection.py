@@ -29,7 +29,13 @@ from dspark import __version__
 from dspark.app.launcher import protocol
 from dspark.app.launcher.cluster import LENDER, PRIVATE_FILES, SPARK, VLLM, WORKER
 from dspark.app.launcher.probes import read_plaintext_key
-from dspark.app.launcher.start_checks import NO_SUCH_FILE, ModelRequirements, check_generation_config, check_key_files
+from dspark.app.launcher.start_checks import (
+    NO_SUCH_FILE,
+    ModelRequirements,
+    check_generation_config,
+    check_key_files,
+    check_named_paths,
+)
 from dspark.app.router import tls
 from dspark.app.serving import cores
 from dspark.drafters import draft_model
@@ -57,6 +63,7 @@ from dspark.process.memory.host_memory import free_bytes, memory_limits
 from dspark.startup import admission, memory, steps
 from dspark.startup.drafter_choice import default_drafter
 from dspark.startup.memory_use import MemoryAmount
+from dspark.startup.model_summary import DEFAULT_EMBEDDING_CONTEXT_TOKENS
 from dspark.startup.speculative import SHIPPED
 from dspark.targets.identification import add_published_defaults, identify_files
 from dspark.targets.identity import tokenizer_hash
@@ -178,13 +185,17 @@ def _check_rpc_support() -> Facts:
 
 
 def _check_service_files(questions: Facts) -> Facts:
-    """Check a service's key files and generation config. Raises UserError."""
+    """Check the files and folders that a service names. Raises UserError."""
     keys = dict(questions["keys"])
     if questions["kind"] == WORKER:
         keys.pop("--api-key-file", None)  # `_inspect_metrics_keys` only warns
     check_key_files(keys)
     if generation := questions.get("generation"):
         check_generation_config(generation["config"], questions["target"], Path(), generation["override"])
+    host_options = questions.get("host_options", {})  # the launcher of an earlier release does not ask
+    check_named_paths(host_options)
+    if questions.get("checks_loading"):
+        ModelRequirements(**questions["demands"]).check_loading(questions["target"], host_options)
     return {}
 
 
@@ -269,7 +280,10 @@ def _inspect_target(
         vram_bytes = max((gpu["total"] or ram_bytes for gpu in nvidia.list_gpus()), default=math.inf)
         admission.admit(steps.describe(located, options), MemoryAmount(ranks * ram_bytes, ranks * vram_bytes))
     source = located.download()
-    weight_bytes = _weight_bytes(lambda options: register.choose(source, options).footprint(), requirements)
+    if is_embedding_model:
+        weight_bytes = _embedding_weight_bytes(source, options)
+    else:
+        weight_bytes = _weight_bytes(lambda options: register.choose(source, options).footprint(), requirements)
     return {
         "digest": source.identity(),
         "model_identity": _identify(source),
@@ -296,6 +310,15 @@ def _weight_bytes(footprint: Callable[[ModelEngineOptions], Footprint], requirem
         unquantized = footprint(replace(_read_engine_options(requirements), quantization="none"))
         # llama.cpp may divide them between host and GPUs in any way.
         return dict.fromkeys(("bytes", "gpu_bytes"), 0 if unquantized.offload else int(unquantized.weight_bytes))
+    return {}
+
+
+def _embedding_weight_bytes(source: TargetSource, options: ModelEngineOptions) -> Facts:
+    """Return the same as `_weight_bytes` for an embedding model or a reranker."""
+    with suppress(UserError):  # the check of the options says why no engine takes them
+        unquantized_options = replace(options, quantization="none")
+        model = register.choose_embedding_model(source, unquantized_options, DEFAULT_EMBEDDING_CONTEXT_TOKENS)
+        return {"bytes": 0 if model.gpus else model.weight_bytes}
     return {}
 
 

@@ -22,7 +22,7 @@ from dspark.app.launcher.host_link import HostLink
 from dspark.app.launcher.host_questions import HostQuestions
 from dspark.app.launcher.resources import FAIL, OK, WARN
 from dspark.app.launcher.role_commands import ClusterLayout, HostSite
-from dspark.app.launcher.start_checks import ModelRequirements
+from dspark.app.launcher.start_checks import HOST_OPTIONS, ModelRequirements
 from dspark.errors import UserError
 from dspark.models.identity import DEFAULTS, TEMPLATE, ModelIdentity, describe_difference
 from dspark.process.hardware import nvidia
@@ -64,9 +64,13 @@ class _FactsByHost(dict[str, dict[str, Any]]):
 
 
 class Preflight:
-    """The checks of all hosts, and their results. `layout` is complete after `run`, unless a check has failed."""
+    """The checks of all hosts, and their results. `layout` is complete after `run`, unless a check has failed.
 
-    def __init__(self, cluster: ClusterSpec, links: Mapping[str, HostLink]) -> None:
+    With `checks_loading`, hosts also open the tensors and tokenizers. That would only delay a start, which does it too.
+    """
+
+    def __init__(self, cluster: ClusterSpec, links: Mapping[str, HostLink], *, checks_loading: bool = False) -> None:
+        self._checks_loading = checks_loading
         self.layout = ClusterLayout(cluster)
         self._cluster = cluster
         self._links = links
@@ -249,27 +253,28 @@ class Preflight:
         self._compare_replicas([replica for replica in inspected if replica.name in starting_names], FAIL)
         if not self.failed:
             self._compare_replicas(inspected, WARN)
-        if len(targets := dict.fromkeys(offer.target for offer in offers.routed_offers(self._cluster))) > 1:
-            text = f"one request gets different answers, since the groups serve {' and '.join(targets)}"
-            self._add_row(self._cluster.routed_replicas[0].ranks[0], "router", text, WARN)
+        for replicas in self._cluster.routed_models:
+            if len(targets := dict.fromkeys(replica.service.options["--target"][0] for replica in replicas)) > 1:
+                text = f"one request gets different answers, since the groups serve {' and '.join(targets)}"
+                self._add_row(replicas[0].ranks[0], "router", text, WARN)
         for text in consistency.describe_inconsistent_groups(self._cluster):
             self._add_row(self._cluster.routed_replicas[0].ranks[0], "router", text, WARN)
 
     def _compare_replicas(self, replicas: list[ReplicaSpec], verdict: str) -> None:
-        names = []
         identities: dict[str, list[tuple[str, ModelIdentity]]] = {}
         digests: dict[tuple[str, bool], list[tuple[str, str]]] = {}
         for replica in replicas:
             host = replica.ranks[0]
-            if found_offer := self.find_offer(replica):
-                names.append((host, escape_line(" ".join(found_offer.names))))
             facts = self._facts.of_target(replica.service, host)
             offer = offers.RouterOffer.of(self._cluster, replica)
             model = replica.service.original_target or offer.target
             identities.setdefault(model, []).append((host, self._facts.identify_model(replica.service, host)))
             if "digest" in facts:  # the only digest if vLLM has yet to download its weights
                 digests.setdefault((model, offer.digests_whole_files), []).append((host, facts["digest"][-12:]))
-        self._require_equal("router", "the model's name", names, "give the groups one `served_model_name`", verdict)
+        for model_replicas in self._cluster.routed_models:
+            found_offers = [(replica, self.find_offer(replica)) for replica in replicas if replica in model_replicas]
+            names = [(replica.ranks[0], escape_line(" ".join(offer.names))) for replica, offer in found_offers if offer]
+            self._require_equal("router", "the model's name", names, "give the groups one `served_model_name`", verdict)
         for host_identities in identities.values():
             self._require_one_model(host_identities, verdict)
         for host_digests in digests.values():
@@ -299,7 +304,10 @@ class Preflight:
         config = service.option("--generation-config")
         override = service.option("--override-generation-config")
         reads_sampling_defaults = has_first_rank and service.kind == SPARK
+        host_flags = [flag for flag in HOST_OPTIONS if has_first_rank and flag in service.options]
         return {
+            "checks_loading": self._checks_loading,
+            "host_options": {flag: service.option(flag) for flag in host_flags},
             "generation": {"config": config or "auto", "override": override} if reads_sampling_defaults else {},
             "kind": service.kind,
             "ranks": len(service.placements[0]),

@@ -7,6 +7,7 @@ Every error begins with the flag at fault, by which the cluster file's reader fi
 files and a `generation_config` folder.
 """
 
+import os
 from collections.abc import Mapping, Sequence
 from copy import replace
 from dataclasses import asdict, dataclass, fields
@@ -21,11 +22,16 @@ from dspark.errors import UserError
 from dspark.models.engines import register
 from dspark.models.engines.engine import AUTO, LLAMA, PACKED, ModelEngineOptions
 from dspark.process.access.api_keys import read_api_keys
+from dspark.process.access.origins import origin_pattern
 from dspark.process.files.user_folders import expand_home
-from dspark.startup.settings import LinkOptions, ModelOptions
+from dspark.startup.settings import HttpOptions, LinkOptions, ModelOptions
 
 NO_SUCH_FILE = "no such file on this host: give the path of a file, never the secret itself"
 """The error for a missing key file. It omits the file's name, which may be the secret itself by mistake."""
+_FOLDER_OPTIONS = ("--prefix-cache-dir", "--answers-folder")
+_CHAT_OPTIONS = ("--chat-template-file", "--reasoning-parser", "--default-chat-template-kwargs")
+HOST_OPTIONS = ("--mmproj", *_FOLDER_OPTIONS, *_CHAT_OPTIONS)
+"""The options that only a service's host can check."""
 _ENGINE_FIELD_NAMES = {field.name for field in fields(ModelEngineOptions)}
 _ENGINE_OPTION_NAMES = {*_ENGINE_FIELD_NAMES, "cpu_moe", *ModelOptions.DRAFT_ONLY} - {"threads"}
 
@@ -51,6 +57,7 @@ def check_options(service: ServiceSpec) -> None:
         endpoints.parse_override_defaults(override)
     if variables := service.option("--default-chat-template-kwargs"):
         endpoints.check_template_variables(variables)
+    origin_pattern(service.options.get("--allowed-origins", ()))  # raises for a malformed origin
 
 
 def _engine_options(service: ServiceSpec) -> ModelEngineOptions:
@@ -94,6 +101,30 @@ def check_key_files(names: Mapping[str, str], directory: Path = Path()) -> None:
         read_api_keys(api_keys)
     files: dict[str, Any] = {flag[2:].replace("-", "_"): path for flag, path in paths.items()}
     link_keys.link_security(LinkOptions(**files))
+
+
+def check_named_paths(options: Mapping[str, str]) -> None:
+    """Raise UserError if a start would refuse a file or a folder among the `HOST_OPTIONS`. Nothing is created."""
+    _read_template(options)
+    if encoder_file := options.get("--mmproj"):
+        from dspark.images import mmproj
+
+        mmproj.open_named(Path(encoder_file))
+    for flag in _FOLDER_OPTIONS:
+        if folder := options.get(flag):
+            _check_folder(flag, expand_home(folder).absolute())
+
+
+def _read_template(options: Mapping[str, str]) -> str:
+    file = options.get("--chat-template-file")
+    return endpoints.read_chat_template(expand_home(file)) if file else ""
+
+
+def _check_folder(flag: str, folder: Path) -> None:
+    """Raise UserError unless a role can write into this folder, or create it."""
+    existing = next(path for path in (folder, *folder.parents) if os.path.lexists(path))
+    if not (existing.is_dir() and os.access(existing, os.W_OK | os.X_OK)):
+        raise UserError(f"{flag} {folder}: {existing} is no folder that you can write: name another")
 
 
 def check_generation_config(config_option: str, target: str | None, directory: Path, override: str | None) -> None:
@@ -149,6 +180,24 @@ class ModelRequirements:
             check_context(self.context, description.max_context)
         elif self.ranks > 1 or self.is_spread:
             raise UserError(f"{target} is an embedding model, which runs in one process: give each replica one rank")
+
+    def check_loading(self, target: str, options: Mapping[str, str]) -> None:
+        """Raise UserError if a verifier would refuse the target's tensors or tokenizer, given its `HOST_OPTIONS`."""
+        from dspark.targets.outline import open_outline
+        from dspark.targets.source import open_target
+        from dspark_spark.chat.format_detection import detect_chat_format
+
+        if self.kind != SPARK:
+            return
+        source = open_target(target)
+        if register.is_servable_embedding_model(source, self.engine_options().pooling):
+            return
+        register.choose(source, self.engine_options()).check_tensors()
+        tokenizer = open_outline(target).tokenizer()
+        if template := _read_template(options):
+            tokenizer = tokenizer.with_template(template)
+        variables = options.get("--default-chat-template-kwargs", "{}")
+        detect_chat_format(tokenizer, options.get("--reasoning-parser"), variables, HttpOptions().reasoning_budget)
 
     def check_drafters(self, target: str, drafters: Sequence[str]) -> None:
         """Raise UserError if a drafter does not fit the target, or the service's engine or ranks."""

@@ -1,5 +1,6 @@
 """What a role would refuse at its start, `--check` and preflight refuse."""
 
+import shutil
 import subprocess
 import sys
 
@@ -128,6 +129,23 @@ def test_good_files_pass_and_those_of_other_hosts_are_left_to_preflight(checked,
     chats = "chat_template_file: t.jinja\n    default_chat_template_kwargs: {enable_thinking: false}"
     assert checked(f"{chats}\n    reasoning_budget: -1").output.count("\n") == 1
     assert "chat_template_file" in checked(chats, top="backend: slurm\nsecrets: {secret_file: nothing}").output
+
+
+@pytest.mark.parametrize(
+    ("group", "said"),
+    [
+        ("chat_template_file: nowhere", "nowhere cannot be read"),
+        ("mmproj: nowhere", "--mmproj nowhere: there is no such file"),
+        ("answers_folder: c.yaml/answers", "c.yaml is no folder that you can write"),
+        ("target: ./cut", "not a whole safetensors file"),
+    ],
+)
+def test_preflight_fails_for_a_file_that_would_end_the_start(checked, packed_pair, tmp_path, group, said):
+    weights = shutil.copytree(packed_pair.target, tmp_path / "cut") / "model.safetensors"
+    weights.write_bytes(weights.read_bytes()[:-100])
+    result = checked(group, mode="--preflight")
+    assert result.exit_code == 3
+    assert said in result.output
 
 
 def test_preflight_reads_the_files_on_the_host(checked, files):
