@@ -28,6 +28,7 @@ from dspark.process.access import secret_files
 ORPHAN_GRACE_S = 1.0
 """The time between SIGTERM and SIGKILL for roles whose launcher is gone."""
 KILL_WAIT_S = 10.0
+RELEASE_TIMEOUT_S = 60.0
 MAX_LINE_BYTES = 1 << 15
 """The length at which a line of a role's output is split."""
 MAX_QUEUED_LINES = 10_000
@@ -109,6 +110,8 @@ class Agent:
             "look": probes.http_get,
             "token": probes.request_token,
             "names": probes.list_model_names,
+            "speedup": probes.read_vllm_speedup,
+            "release": _find_release,
             "keys": probes.fingerprint_keys,
             "route": control.set_replicas,
             "find_router": control.find_pid,
@@ -183,6 +186,15 @@ class Agent:
         if facts.pop("protocol", None) != protocol.VERSION:
             raise UserError(protocol.OTHER_VERSION)
         return facts
+
+
+def _find_release(python: str, env: dict[str, str]) -> str:
+    """Return the release of dspark that a new role gets. The agent's own is older if the host has been upgraded."""
+    argv = [python, "-P", "-c", "import dspark; print(dspark.__version__)"]
+    output = subprocess.check_output(
+        argv, env=os.environ | env, stdin=subprocess.DEVNULL, stderr=subprocess.DEVNULL, timeout=RELEASE_TIMEOUT_S
+    )
+    return output.decode().split()[-1]  # a wrapper script may print lines too
 
 
 def _write_key(path: str, text: str) -> None:

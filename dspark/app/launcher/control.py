@@ -6,7 +6,7 @@ a model server, a draft worker or the router.
 """
 
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
@@ -16,11 +16,12 @@ import psutil
 from dspark.app.diagnostics import load_table, pool_table
 from dspark.app.instances.log_view import LogView
 from dspark.app.instances.registry import state_root
-from dspark.app.launcher import protocol, slurm, state, tools
+from dspark.app.launcher import protocol, slurm, state, tools, verdict
 from dspark.app.launcher.cluster import ClusterSpec
 from dspark.errors import UserError
+from dspark.process.output.streams import escape_line
 from dspark.process.output.tables import as_columns
-from dspark_spark.monitoring import pool_view
+from dspark_spark.monitoring import speedup_view
 
 ENDED = ("stopped", "failed")
 SQUEUE_CACHE_S = 2.0
@@ -210,6 +211,30 @@ class ClusterControl:
     def apply(self, cluster: ClusterSpec, dry_run: bool) -> None:
         """Make the running cluster match `cluster`, or only print what that would change. Raises UserError."""
         self._roll_out("plan" if dry_run else "apply", str(cluster.file))
+        if not dry_run:
+            replicas = self._await_service(cluster)
+            verdict.require_service(cluster, _list_serving_services(replicas), replicas)
+
+    def _await_service(self, cluster: ClusterSpec) -> verdict.ReplicaRecords:
+        """Return the replicas once the cluster serves, or the restarts that it needs have failed again."""
+        deadline_s = time.monotonic() + cluster.deadlines.load_s
+        earlier_restarts: dict[str, int] = {}
+        has_announced_wait = False
+        while True:
+            replicas: verdict.ReplicaRecords = self.status()["replicas"]
+            unserved = verdict.find_unserved(cluster, _list_serving_services(replicas))
+            awaited_names = [
+                name
+                for name, replica in replicas.items()
+                if replica["service"] in unserved
+                and _may_come_up(replica, earlier_restarts.setdefault(name, replica["restarts"]))
+            ]
+            if not awaited_names or time.monotonic() > deadline_s:
+                return replicas
+            if not has_announced_wait:
+                print(f"waiting up to {cluster.deadlines.load_s} s for {', '.join(awaited_names)}", flush=True)
+                has_announced_wait = True
+            time.sleep(state.POLL_S)
 
     def _require_running(self) -> None:
         status = self.status()
@@ -241,6 +266,19 @@ class ClusterControl:
         return LogView({self.folder.log(state.LAUNCHER): ""}, last)
 
 
+def _list_serving_services(replicas: verdict.ReplicaRecords) -> set[str]:
+    serving = [replica for replica in replicas.values() if replica["state"] == "running" and not replica["objection"]]
+    return {replica["service"] for replica in serving}
+
+
+def _may_come_up(replica: Mapping[str, Any], earlier_restarts: int) -> bool:
+    """Return whether a replica is on its way, and no start of it has failed since it had `earlier_restarts`."""
+    if replica["restarts"] > earlier_restarts + 1:  # a start can fail between two looks
+        return False
+    is_about_to_start = replica["state"] == "restarting" and replica["restarts"] == earlier_restarts
+    return is_about_to_start or replica["state"] in ("starting", "not ready")
+
+
 def _add_pool_names(replicas: dict[str, dict[str, Any]]) -> None:
     """Add its `pool` to each worker that a group lists. A group knows its workers only by their addresses."""
     pools = {replica["address"]: replica["service"] for replica in replicas.values()}
@@ -269,14 +307,10 @@ def status_text(status: dict[str, Any]) -> str:
     if status.get("endpoint") and status["state"] not in ENDED:
         for url in status.get("endpoints") or [status["endpoint"]]:
             heading += f"\nendpoint: {url}"
-    rows: list[tuple[object, ...]] = []
     notes = _describe_changes(status) if status["state"] == "running" else []
     silent_hosts = status.get("silent_hosts", {}) if status["replicas"] else {}
     notes += [f"warning: no contact with host {host}: {why}" for host, why in silent_hosts.items()]
     for name, replica in status["replicas"].items():
-        for rank, (role, process) in enumerate(replica["roles"].items()):
-            address = replica["address"] if rank == 0 else ""
-            rows.append((role, process["host"], process["pid"] or "-", replica["state"], replica["restarts"], address))
         if replica.get("objection"):
             notes.append(f"warning: {name} gets no requests, because {replica['objection']}")
         if replica["why"]:
@@ -286,11 +320,33 @@ def status_text(status: dict[str, Any]) -> str:
         if replica["engine"].get("workers"):
             notes.append(f"as {name} sees its pool:\n{pool_table.render(replica['engine'])}")
         else:
-            lines = [pool_view.describe_speedup(replica["engine"]), *pool_table.describe_prefills(replica["engine"])]
+            lines = [*speedup_view.describe(replica["engine"]), *pool_table.describe_prefills(replica["engine"])]
             notes += [f"{name}: {line}" for line in (*lines, replica["engine"].get("worker_error")) if line]
-    header = ("ROLE", "HOST", "PID", "STATE", "RESTARTS", "ADDRESS")
-    role_table = as_columns([header, *rows], str.ljust) if rows else ""
-    return "\n\n".join(filter(None, [heading, role_table, _load_table(status["replicas"]), *notes]))
+    return "\n\n".join(
+        filter(None, [heading, _role_table(status["replicas"]), _load_table(status["replicas"]), *notes])
+    )
+
+
+def _role_table(replicas: dict[str, dict[str, Any]]) -> str:
+    """Return the table of all roles. It names the models if there are several."""
+    models = {name: replica["models"][0] for name, replica in replicas.items() if replica.get("models")}
+    has_several_models = len(set(models.values())) > 1
+    rows = []
+    for name, replica in replicas.items():
+        for rank, (role, process) in enumerate(replica["roles"].items()):
+            row = {
+                "ROLE": role,
+                "HOST": process["host"],
+                "PID": process["pid"] or "-",
+                "STATE": replica["state"],
+                "RESTARTS": replica["restarts"],
+                "RELEASE": process.get("release") or "-",  # an earlier release's launcher records none
+                "ADDRESS": replica["address"] if rank == 0 else "",
+            }
+            if has_several_models:
+                row["MODEL"] = escape_line(models.get(name, "")) if rank == 0 else ""
+            rows.append(row)
+    return as_columns([list(rows[0]), *(list(row.values()) for row in rows)], str.ljust) if rows else ""
 
 
 def _describe_changes(status: dict[str, Any]) -> list[str]:

@@ -37,6 +37,7 @@ class RoleProcess:
         self.log = log
         self.number = next(self._numbers)  # identifies the process to the agent
         self.pid: int | None = None
+        self.release: str | None = None  # the version of its dspark, which is known soon after its start
         self.code: int | None = None  # the exit code
         self.tail: deque[str] = deque(maxlen=15)  # the last lines of output
         self.ended: asyncio.Future[str] = asyncio.get_running_loop().create_future()  # resolves to how it ended
@@ -64,6 +65,7 @@ class HostLink:
         self._last_heard_at_s = 0.0
         self._processes: dict[int, RoleProcess] = {}
         self._held_ports: dict[int, dict[str, object]] = {}
+        self._release_lookups: set[asyncio.Task[None]] = set()
         self.sent_keys: dict[str, str] = {}
         """The text of each generated key that the host has, by file name."""
 
@@ -160,6 +162,13 @@ class HostLink:
         else:  # the call fails, and there is nothing to stop
             process.ended.set_result("was not started")
         process.pid = await self.call("start", number=process.number, words=command.argv, env=command.env)
+        lookup = asyncio.create_task(self._look_up_release(process, command))  # the start does not wait for it
+        self._release_lookups.add(lookup)
+        lookup.add_done_callback(self._release_lookups.discard)
+
+    async def _look_up_release(self, process: RoleProcess, command: RoleCommand) -> None:
+        with suppress(UserError):  # the role's own failure says more
+            process.release = await self.call("release", python=command.argv[0], env=command.env)
 
     async def _send_heartbeats(self) -> None:
         with suppress(UserError):

@@ -67,6 +67,17 @@ def list_model_names(url: str, key_file: str | None, allowed_host: str | None, t
     return [card["id"] for card in answer["data"]] if status == 200 else None
 
 
+def read_vllm_speedup(url: str, key_file: str | None, timeout_s: float) -> dict[str, object]:
+    """Return the recent speedup of a vLLM server with dspark's plugin, in the fields of dspark's own /ready."""
+    from dspark_spark.monitoring import recent_series  # only the agents of vLLM's hosts need Prometheus's parser
+
+    headers = _make_headers(key_file, None) or {}  # without a key, the metrics may still be public
+    metrics_url = f"http://{urlsplit(url).netloc}/metrics"
+    with http_client.request(metrics_url, headers=headers, timeout_s=timeout_s) as response:
+        lines = [line for line in response.read().decode().splitlines() if line.startswith(recent_series.PREFIX)]
+    return recent_series.parse("\n".join(lines)).as_facts() | {"is_speedup_upper_bound": True}
+
+
 def _make_headers(key_file: str | None, allowed_host: str | None) -> dict[str, str] | None:
     """Return the headers with which a role admits a request, or None if only hashes of its keys are known."""
     headers = {}

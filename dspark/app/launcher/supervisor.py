@@ -24,6 +24,7 @@ from dspark.app.launcher import (
     prometheus_targets,
     protocol,
     state,
+    vllm_speedup,
 )
 from dspark.app.launcher.backends import LaunchBackend
 from dspark.app.launcher.cluster import ClusterSpec
@@ -63,7 +64,7 @@ class _RolloutRequest:
 async def check_hosts(backend: LaunchBackend) -> Preflight:
     """Run preflight without starting anything."""
     links = {name: HostLink(host, backend) for name, host in backend.cluster.hosts.items()}
-    preflight = Preflight(backend.cluster, links)
+    preflight = Preflight(backend.cluster, links, checks_loading=True)
     try:
         await backend.allocate()
         await preflight.run(backend.hints)
@@ -103,8 +104,13 @@ class ClusterSupervisor:
 
     async def run(self) -> int:
         """Run the cluster, and return the exit code. The first signal starts the drain, and a second ends it."""
-        publishing = prometheus_targets.keep_published(self._shared)
-        loops = (self._poll_requests(), self._keep_checking_consistency(), publishing, self._keep_sending_keys())
+        loops = (
+            self._poll_requests(),
+            self._keep_checking_consistency(),
+            self._keep_sending_keys(),
+            prometheus_targets.keep_published(self._shared),
+            vllm_speedup.keep_reading(self._shared),
+        )
         background_tasks = [asyncio.create_task(loop) for loop in loops]
         try:
             for phase in (self._start_and_serve, self._stop):

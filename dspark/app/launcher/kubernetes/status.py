@@ -36,13 +36,16 @@ def describe(
 
 def describe_pod(pod: KubernetesObject) -> dict[str, Any]:
     pod_state, why = workloads.pod_state(pod)
+    images = [container["image"] for container in pod["spec"].get("containers", ()) if container["name"] == "dspark"]
+    release = images[0].rpartition("/")[2] if images else None  # only the image's name and tag tell it from outside
+    role = {"host": pod["spec"].get("nodeName", "-"), "pid": None, "release": release}
     return {
         "state": pod_state,
         "why": why,
         "restarts": workloads.restart_count(pod),
         "address": pod["status"].get("podIP", ""),
         "engine": {},
-        "roles": {pod["metadata"]["name"]: {"host": pod["spec"].get("nodeName", "-"), "pid": None}},
+        "roles": {pod["metadata"]["name"]: role},
     }
 
 

@@ -12,7 +12,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
-from dspark.app.launcher import control, generated_keys, state
+from dspark.app.launcher import control, generated_keys, state, verdict
 from dspark.app.launcher.cluster import ClusterSpec
 from dspark.app.launcher.control import ClusterControl
 from dspark.app.launcher.kubernetes import location as kubernetes_location
@@ -191,6 +191,14 @@ class KubernetesControl(ClusterControl):
             return
         with self._claim("apply", "`dspark apply` finishes the change"):
             _roll_out(self._objects, self.record, cluster, self._plan(cluster))
+        pods = self._objects.pods()
+        serving_services = {
+            service_of(workload.body)
+            for workload in workloads.among(self._objects.find().values())
+            if any(replica.is_ready for replica in workload.replicas(pods))
+        }
+        replicas = {pod["metadata"]["name"]: kubernetes_status.describe_pod(pod) for pod in pods}
+        verdict.require_service(cluster, serving_services, replicas)
         print(f"{cluster.name} matches {cluster.file}")
 
     def _plan(self, cluster: ClusterSpec) -> RolloutPlan:
