@@ -33,13 +33,14 @@ def describe(facts: Mapping[str, Any]) -> list[str]:
         basis += f", {idle_minutes:,} min ago"
     lines = [f"speed over no drafts: {figure} (an estimate for the last {basis})"]
     if explanation := _explain_loss(summary):
-        lines.append(f"drafts do not pay, because {explanation}")
+        # Those rounds may lie before a long pause, and prompt lookup may gain meanwhile.
+        lines.append(f"the drafter's last rounds did not pay, because {explanation}")
     return lines
 
 
 def _explain_loss(summary: DecodeSummary) -> str:
     def describe_share(seconds: float) -> str:
-        return f"{seconds / summary.drafted_s:.0%} of the time of their rounds"
+        return f"{seconds / summary.drafted_s:.0%} of their time"
 
     def describe_bandwidth(seconds: float) -> str:
         return f"{summary.sent_bytes / 1000:,.0f} kB in {seconds:.2f} s"
@@ -47,16 +48,16 @@ def _explain_loss(summary: DecodeSummary) -> str:
     match summary.loss_cause:
         case "link":
             evidence = f"it took {describe_share(summary.link_s)}, and carried {describe_bandwidth(summary.link_s)}"
-            return f"the link is slow: {evidence}"
+            return f"the link was slow: {evidence}"
         case "worker":
-            return f"the worker is slow: its drafting took {describe_share(summary.worker_s)}"
+            return f"the worker was slow: its drafting took {describe_share(summary.worker_s)}"
         case "late":
             return (
-                f"they come too late: the wait took {describe_share(summary.unanswered_s)}. The link lacks the "
-                f"bandwidth for {describe_bandwidth(summary.unanswered_s)}, or else the worker has stalled"
+                f"its drafts came too late: the wait took {describe_share(summary.unanswered_s)}. The link lacked the "
+                f"bandwidth for {describe_bandwidth(summary.unanswered_s)}, or else the worker had stalled"
             )
         case "acceptance":
             wait_s = summary.link_s + summary.worker_s + summary.unanswered_s
-            return f"acceptance is too low: link and worker took only {describe_share(wait_s)}"
+            return f"acceptance was too low: link and worker took only {describe_share(wait_s)}"
         case None:
             return ""
