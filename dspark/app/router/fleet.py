@@ -169,9 +169,9 @@ class ReplicaFleet:
             is_router_fault = isinstance(error, OSError) and error.errno in LOCAL_SHORTAGES
             self.scheduler.record_report(replica, replica.report if is_router_fault else None)
             return str(error) or f"it has not answered for {self.timing.report_timeout_s:g} s"
-        # The last replica keeps its requests, since its engine may only be slow.
+        # The engine may only be slow. So the last replica stays, and no request is made to fail for this.
         if report.is_stalled and self._has_other_replica(replica):
-            link.abort_unanswered()
+            link.abort_unanswered(spares_last_tries=True)
             self.scheduler.record_report(replica, None)
             return "its engine does not respond"
         self.scheduler.record_report(replica, report)

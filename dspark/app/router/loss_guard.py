@@ -35,6 +35,11 @@ class LossGuard:
         self._delta_count_at_last_loss = 0
         self._losses_since_token: Counter[LossKind] = Counter()
 
+    @property
+    def has_crashed(self) -> bool:
+        """Whether a replica was lost while the request ran. One without any token cannot survive that twice."""
+        return self._crash_count > 0
+
     def would_allow(self, loss: LossKind, delta_count: int) -> bool:
         """Return whether the request could be sent to another replica after this further loss."""
         counts = self._count_since_token(delta_count) + Counter([loss])

@@ -11,6 +11,8 @@ from collections.abc import Sequence
 from typing import cast
 from urllib.parse import urlsplit
 
+from msgspec import Struct
+
 from dspark.app.forwarding.exchange import ForwardedExchange, Headers
 from dspark.app.router.control import DSPARK_SCHEME
 from dspark.process.http_client import detect_lost_host
@@ -30,6 +32,16 @@ class _SilentCloseError(ConnectionError):
     """The replica has closed the connection before any byte of an answer."""
 
 
+class _WireRequest(Struct):
+    """The arguments of `ReplicaLink.send`, with all headers."""
+
+    method: str
+    target: bytes
+    headers: Headers
+    body: Sequence[bytes | memoryview]
+    is_last_try: bool
+
+
 class ReplicaLink:
     """A pool of HTTP connections to the replica at `url`. A `ForwardedExchange` is one request on such a connection."""
 
@@ -43,22 +55,32 @@ class ReplicaLink:
         self._secret_headers = [(router_protocol.SECRET_HEADER, secret.encode())] if self.is_dspark else []
         self._tls = tls
         self._idle_exchanges: list[ForwardedExchange] = []
-        self._unanswered_exchanges: set[ForwardedExchange] = set()
+        self._unanswered_requests: dict[ForwardedExchange, _WireRequest] = {}
         self._is_closed = False
 
     async def send(
-        self, method: str, target: bytes, headers: Headers, body: Sequence[bytes | memoryview]
+        self,
+        method: str,
+        target: bytes,
+        headers: Headers,
+        body: Sequence[bytes | memoryview],
+        *,
+        is_last_try: bool = False,
     ) -> ForwardedExchange:
-        """Send a request for the path `target`, and wait for the answer to begin. Call `release`. Raises OSError."""
+        """Send a request for the path `target`, and wait for the answer to begin. Call `release`. Raises OSError.
+
+        `is_last_try` says that the request would not be sent to another replica.
+        """
         headers = [*headers, *self._secret_headers, (b"content-length", b"%d" % sum(map(len, body)))]
         if all(name != b"host" for name, _ in headers):
             headers.append(self._host_header)
+        request = _WireRequest(method, target, headers, body, is_last_try)
         exchange = self._take_idle()
         if exchange is None:
-            return await self._send_on(await self._connect(), method, target, headers, body)
+            return await self._send_on(await self._connect(), request)
         sent_s = time.monotonic()
         try:
-            return await self._send_on(exchange, method, target, headers, body)
+            return await self._send_on(exchange, request)
         except _SilentCloseError:
             if time.monotonic() - sent_s > MAX_CROSSING_S:
                 raise
@@ -67,20 +89,13 @@ class ReplicaLink:
             exchange = await self._connect()
         except UnreachableError as error:
             raise ConnectionError(*error.args) from error  # it may have seen the request
-        return await self._send_on(exchange, method, target, headers, body)
+        return await self._send_on(exchange, request)
 
-    async def _send_on(
-        self,
-        exchange: ForwardedExchange,
-        method: str,
-        target: bytes,
-        headers: Headers,
-        body: Sequence[bytes | memoryview],
-    ) -> ForwardedExchange:
-        self._unanswered_exchanges.add(exchange)
+    async def _send_on(self, exchange: ForwardedExchange, request: _WireRequest) -> ForwardedExchange:
+        self._unanswered_requests[exchange] = request
         try:
-            exchange.write_head(method, target, headers)
-            for piece in body:
+            exchange.write_head(request.method, request.target, request.headers)
+            for piece in request.body:
                 await exchange.write(piece)
             await exchange.wait_for_answer()
         except BaseException as error:
@@ -90,7 +105,7 @@ class ReplicaLink:
                 raise _SilentCloseError(*error.args) from None
             raise
         finally:
-            self._unanswered_exchanges.remove(exchange)
+            del self._unanswered_requests[exchange]
         return exchange
 
     def release(self, exchange: ForwardedExchange) -> None:
@@ -109,10 +124,11 @@ class ReplicaLink:
             finally:
                 self.release(exchange)
 
-    def abort_unanswered(self) -> None:
+    def abort_unanswered(self, *, spares_last_tries: bool = False) -> None:
         """Fail the requests that wait for an answer, so that they are sent to another replica."""
-        for exchange in list(self._unanswered_exchanges):
-            exchange.close()
+        for exchange, request in list(self._unanswered_requests.items()):
+            if not (spares_last_tries and request.is_last_try):
+                exchange.close()
 
     def close_idle(self) -> None:
         while self._idle_exchanges:

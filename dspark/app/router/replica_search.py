@@ -68,7 +68,10 @@ class ReplicaAttempt:
         headers = [*request.headers]
         if journal:
             headers.append((router_protocol.JOURNAL_BYTES_HEADER, b"%d" % len(journal)))
-        self.exchange = await link.send(request.method, request.target, headers, [request.body, journal])
+        body = [request.body, journal]
+        self.exchange = await link.send(
+            request.method, request.target, headers, body, is_last_try=request.guard.has_crashed
+        )
         self._link = link
         # Free the slots once the replica is ahead of a slow client. If it still computes, its load reports show that.
         self.exchange.on_server_ahead = self.release_slots

@@ -145,7 +145,7 @@ class _RouterRoutes:
     async def _read_post(self, request: Request) -> tuple[ReplicaFleet, list[tuple[bytes, bytes]], memoryview]:
         """Return the fleet, the headers and the body for a POST, which is parsed only if that must name its model."""
         is_json = request.headers.get("content-type", "").lower().startswith("application/json")
-        if is_json and not (self._models.only_fleet or "model" in request.query_params):
+        if is_json and not self._models.only_fleet:
             body, fields = await read_json(request, self._max_body_bytes, MediaHandling.KEPT)
             return self._find_fleet(request, fields.get("model")), _headers_for_decoded_body(request), body
         body = await read_body(request, self._max_body_bytes * MediaHandling.KEPT.value)

@@ -1,8 +1,8 @@
 """Serves a chat model, an embedder and a reranker at one URL: `python -m tests.dspark.app.router.several_models`.
 
 It launches real processes in a private network namespace, with models that are on this machine already. The chat model
-has two replicas and a pool. While clients use all three, the embedder and then the chat model are upgraded. It fails if
-a request fails, or gets another answer than before.
+has two replicas and a pool. While clients use all three, the groups of `--upgrade` are upgraded in turn. It fails if a
+request fails, or gets another answer than before.
 """
 
 import argparse
@@ -75,8 +75,9 @@ def run(user, client, options):
     senders = make_senders(client, options)
     references = dict(send() for send in senders)
     assert not any(isinstance(answer, str) for answer in references.values()), references
-    for upgraded_groups in (["embed"], ["embed", "chat"]):
-        group = upgraded_groups[-1]
+    upgraded_groups = []
+    for group in options.upgrade:
+        upgraded_groups.append(group)
         pids = list_pids(user)
         with repeating([*senders, senders[0]]) as outcomes:
             command = [sys.executable, "-m", "dspark.cli", "apply", write_file(user, options, upgraded_groups)]
@@ -101,6 +102,7 @@ def main():
     parser.add_argument("--target", default="HuggingFaceTB/SmolLM2-135M-Instruct")
     parser.add_argument("--embedder", default="sentence-transformers/all-MiniLM-L6-v2")
     parser.add_argument("--reranker", default="cross-encoder/ms-marco-MiniLM-L6-v2")
+    parser.add_argument("--upgrade", nargs="+", choices=("chat", "embed", "rerank"), default=["embed"])
     options = parser.parse_args()
     with (
         private_network(),

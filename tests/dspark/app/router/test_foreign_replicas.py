@@ -147,6 +147,24 @@ def test_a_vllm_whose_engine_hangs_loses_its_requests_to_another(stack, monkeypa
     assert wait_until(lambda: fleet.scheduler.count_ready_replicas() == 2)
 
 
+def test_a_request_that_stalls_one_engine_after_another_is_still_answered(stack, monkeypatch):
+    monkeypatch.setattr(reports, "ENGINE_TRIAL_INTERVAL_S", 0)
+
+    def take_a_long_step(handler):
+        mock = next(mock for mock in mocks if mock.url.endswith(f":{handler.server.server_port}"))
+        other = mocks[1 - mocks.index(mock)]
+        assert wait_until(lambda: not other.get_answers and fleet.scheduler.count_ready_replicas() == 2)
+        mock.get_answers["/health_generate"] = format_status(503)
+        assert wait_until(lambda: not fleet.scheduler.replicas[mock.url].is_up)
+        mock.get_answers.clear()
+        return OK if mock is mocks[1] else b""
+
+    mocks = [Mock(stack, take_a_long_step) for _ in range(2)]
+    port, fleet = route(stack, *mocks, report_interval_s=0.01)
+    head, _ = post(port)
+    assert (head[:12], [len(mock.posts) for mock in mocks]) == (b"HTTP/1.1 200", [1, 1])
+
+
 @pytest.mark.parametrize(
     "trial_answers",
     [

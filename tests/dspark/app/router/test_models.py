@@ -5,6 +5,7 @@ import threading
 import httpx
 import pytest
 
+from dspark.app.diagnostics import model_table
 from dspark.app.router.control import RoutedModel
 from dspark.app.router.models import RouterModels
 from dspark.app.router.scheduler import RoutingTicket
@@ -12,7 +13,6 @@ from dspark_spark.http import EndpointSettings
 from dspark_spark.requests.errors import ApiError
 from tests.dspark.app.router.fleet import HELD, TEXT, Replica
 from tests.dspark.app.router.routers import SECRET, router_in_thread
-from tests.support.processes import wait_until
 
 
 @pytest.fixture
@@ -71,7 +71,9 @@ def test_a_model_without_a_replica_stays_listed_and_is_unavailable(client):
     ready = client.get("/ready")
     assert ready.status_code == 503
     assert ["load" in model["engine"] for model in ready.json()["engine"]["models"]] == [False, True, True]
-    assert wait_until(lambda: client.get("/ready?model=chat").is_success)
+    assert not model_table.is_healthy(ready.json()["engine"])
+    assert "gone\nthe server takes no requests now" in model_table.render(ready.json()["engine"])
+    assert client.get("/ready?model=chat").is_success
 
 
 async def test_a_model_keeps_its_queue_while_others_come_and_go_and_its_names_change():
