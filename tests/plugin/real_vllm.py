@@ -119,8 +119,9 @@ def remote(pair, address, method="greedy", depth=3, plugin=None):
 
 
 @contextmanager
-def with_plugin(pair, *options, method="greedy", depth=3, plugin=None, **of_worker):
-    worker = LocalWorker([*worker_arguments(pair, **{"dtype": "fp32"} | of_worker), "--no-copy"], restart=True)
+def with_plugin(pair, *options, method="greedy", depth=3, plugin=None, worker_pair=None, **of_worker):
+    arguments = worker_arguments(worker_pair or pair, **{"dtype": "fp32"} | of_worker)
+    worker = LocalWorker([*arguments, "--no-copy"], restart=True)
     worker.start()
     speculative = remote(pair, worker.endpoint, method, depth, plugin)
     try:

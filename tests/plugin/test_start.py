@@ -35,6 +35,7 @@ WORKER = "tcp://127.0.0.1:7777"
         ({"workers": "tls+" + WORKER}, ".workers: .*certificates"),
         ({"tap_memory_gib": float("inf")}, ".tap_memory_gib: .*finite"),
         ({"draft_support": "dense"}, ".draft_support: .*256"),
+        ({"checkpoint_line": "two words"}, ".checkpoint_line: .*1 to 64 letters"),
         ({"tls_ca": "ca.pem"}, ".tls_certificate is missing"),
         ({"secret_file": "nowhere"}, ".secret_file: nowhere"),
         ({"secret_file": "~nobody-by-that-name/secret"}, ".secret_file: ~nobody-by-that-name"),

@@ -1,5 +1,7 @@
 """On the kernels, drafts, batches, cache hits and preemption change no text and no logprob."""
 
+import math
+
 import pytest
 import torch
 
@@ -14,7 +16,7 @@ from tests.support.kernel_gpu import IS_INTERPRETED
 pytestmark = [pytest.mark.system, pytest.mark.gpu]
 
 SEEDED = {"temperature": 0.2, "lane": "match"}
-REQUESTS = [{"logprobs": 2}, {**SEEDED, "top_p": 0.9, "logprobs": 2}]
+REQUESTS = [{"logprobs": 2}, {**SEEDED, "top_p": 0.9, "logprobs": 128, "processes_logprobs": True}]
 if not IS_INTERPRETED:
     REQUESTS += [
         PENALTIES,
@@ -57,6 +59,12 @@ def test_drafts_and_neighbours_change_no_text(kernel_gpu, pair, source):
     found = ask_all(rig, REQUESTS, TOKENS)
     assert texts_of(found) == texts_of(wanted)
     assert sum(reader.last.stats.accepted for reader in found) > 0
+
+    # Processed logprobs are those of the nucleus alone.
+    for score in logprobs_of(found[1]):
+        probabilities = [math.exp(logprob) for _, logprob in score.top]
+        assert min(probabilities) == 0 < math.exp(score.logprob)
+        assert sum(probabilities) == pytest.approx(1)
 
     # An answer's logprobs are those of scoring it.
     prompt = list(range(0, 250, 30))

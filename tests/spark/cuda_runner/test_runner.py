@@ -31,6 +31,8 @@ REQUESTS = [
     {"speculate": False},
     DRY | {"lane": "match"},
     XTC | {"lane": "match"},
+    {**SEEDED, **PENALTIES, "top_k": 3, "logprobs": 3, "processes_logprobs": True},
+    DRY | {"lane": "match", "logprobs": 0, "processes_logprobs": True},
 ]
 
 

@@ -4,6 +4,9 @@ import numpy as np
 import pytest
 
 from dspark.sampling.logprobs import LOWEST, LogprobReader
+from dspark.sampling.processors import SamplingPolicy, process_logits, target_row
+from dspark.sampling.tickets import TOTAL
+from tests.support.rig import build_rig, plain_settings
 
 
 @pytest.mark.parametrize("vocab", [7, 1024, 5000])
@@ -15,6 +18,53 @@ def test_the_likeliest_come_in_order_and_all_is_finite(vocab):
     assert (entry.logprob, entry.rank) == (LOWEST, vocab)
     wanted = np.maximum(LOWEST, row[order] - np.logaddexp.reduce(row.astype(np.float64)))
     assert np.allclose(entry.top, np.stack([order, wanted], axis=1), atol=1e-5)
+
+
+@pytest.mark.parametrize(
+    "policy",
+    [
+        SamplingPolicy(0.6),
+        SamplingPolicy(1e-300, top_p=0.6),
+        SamplingPolicy(0.3, top_p=0.5),
+        SamplingPolicy(1.3, top_k=50, top_p=0.9, min_p=0.002),
+        SamplingPolicy(1.0, top_n_sigma=1.0),
+        SamplingPolicy(1.0, top_k=30, xtc_probability=0.5, xtc_threshold=0.02),
+    ],
+)
+def test_processed_logprobs_are_those_of_the_distribution_that_is_sampled(policy):
+    assert policy.changes_logits
+    for row in 3 * np.random.default_rng(0).standard_normal((5, 2000), np.float32):
+        ids, logprobs = zip(*LogprobReader(2000).read(process_logits(row, policy), 0, 2000).top, strict=True)
+        np.testing.assert_allclose(np.exp(logprobs), target_row(row, policy)[list(ids)] / TOTAL, rtol=1e-9, atol=1e-14)
+
+
+@pytest.mark.parametrize("temperature", [0.0, 0.3])
+def test_each_drafts_processed_logprobs_follow_the_tokens_before_it(rig, temperature):
+    def read(**params):
+        sampling = {"temperature": temperature, "top_k": 4, "frequency_penalty": 0.05, "seed": 3}
+        reader = rig.answer(
+            [5], max_tokens=40, logprobs=288, lane="match" if temperature else None, **sampling, **params
+        )
+        assert reader.last.stats.accepted > 0
+        return [entry for delta in reader.deltas for entry in delta.logprobs]
+
+    counts = np.zeros(288)
+    for raw, processed in zip(read(), read(processes_logprobs=True), strict=True):
+        logits = np.array([logprob for _, logprob in sorted(raw.top)]) - 0.05 * counts
+        if temperature:
+            logits = np.where(logits >= np.sort(logits)[-4], logits / temperature, -np.inf)
+        wanted = np.maximum(LOWEST, logits - np.logaddexp.reduce(logits))
+        np.testing.assert_allclose([logprob for _, logprob in sorted(processed.top)], wanted, atol=1e-3)
+        assert processed.logprob == pytest.approx(wanted[raw.token_id], abs=1e-3)
+        counts[raw.token_id] += 1
+
+
+def test_a_prompts_samples_with_processed_logprobs_share_its_prefill(parts):
+    rig = build_rig(parts, settings=plain_settings(4, 256, 32, enable_prefix_caching=True))
+    params = {"temperature": 0.5, "max_tokens": 2, "logprobs": 128, "processes_logprobs": True}
+    readers = [rig.ask(range(130), choice=choice, **params) for choice in range(12)]
+    rig.finish(*readers)
+    assert min(reader.last.cached_tokens for reader in readers[1:]) >= 128
 
 
 def test_named_tokens_replace_the_likeliest(rig):

@@ -131,6 +131,13 @@ def test_a_prompt_counts_once_for_all_its_choices(endpoint):
     assert [(one.choice, one.priority) for one in endpoint.engine.requests] == [(0, -3), (1, -3)] * 2
 
 
+def test_one_choice_has_a_limit_on_its_logprobs_only_beyond_openais_20(endpoint):
+    endpoint.engine.max_context = 200_000
+    assert endpoint.complete(max_tokens=150_000, logprobs=20).status_code == 200
+    refusal = endpoint.complete(max_tokens=150_000, logprobs=21).json()["error"]
+    assert (refusal["param"], "lower n or max_tokens" in refusal["message"]) == ("logprobs", True)
+
+
 def test_many_choices_take_turns_in_the_engine(endpoint):
     endpoint.engine.script = [b"a", go_on := threading.Event(), END]
     with endpoint.http.stream("POST", "/v1/completions", json={"prompt": "a", "n": 40, "stream": True}) as answer:
@@ -142,7 +149,7 @@ def test_many_choices_take_turns_in_the_engine(endpoint):
 def test_logprobs_and_priority_have_bounds(serve_with):
     with serve_with(EndpointSettings(HttpOptions(min_priority=0))) as endpoint:
         endpoint.engine.max_context = 2000
-        assert endpoint.complete(prompt="a" * 500, n=128, echo=True, logprobs=20).json()["error"]["param"] == "logprobs"
+        assert endpoint.complete(prompt="a" * 500, n=128, echo=True, logprobs=40).json()["error"]["param"] == "logprobs"
         assert [endpoint.chat(priority=value).status_code for value in (-1, 0)] == [400, 200]
 
 
@@ -177,7 +184,7 @@ WRONG = [
     ("chat/completions", {"chat_template_kwargs": {"messages": []}}, "chat_template_kwargs"),
     ("completions", {"prompt": "a", "n": 3, "best_of": 2}, "best_of"),
     ("completions", {"prompt": "a", "stream": True, "best_of": 2}, "best_of"),
-    ("completions", {"prompt": ["a", "b"], "n": 65}, "n"),
+    ("completions", {"prompt": ["a", "b"], "n": 1025}, "n"),
     ("responses", {"previous_response_id": "resp_1"}, "previous_response_id"),
     ("responses", {"background": True}, "background"),
     ("responses", {"tools": [{"type": "web_search"}], "tool_choice": {"type": "web_search"}}, "tool_choice.type"),
@@ -202,7 +209,7 @@ def test_the_document_describes_the_routes_and_its_examples_run(endpoint, monkey
     document = endpoint.get("/openapi.json").json()
     schemas = document["components"]["schemas"]
     assert set(re.findall(r'schemas/([^"]+)', json.dumps(document))) == set(schemas)
-    assert schemas["ChatRequest"]["properties"]["n"]["anyOf"][0] == {"type": "integer", "minimum": 1, "maximum": 128}
+    assert schemas["ChatRequest"]["properties"]["n"]["anyOf"][0] == {"type": "integer", "minimum": 1, "maximum": 2048}
     for path, item in document["paths"].items():
         [(method, operation)] = item.items()
         body = operation["requestBody"]["content"]["application/json"]["example"] if method == "post" else None

@@ -23,6 +23,7 @@ def use_other_sizes(sampler, vocab_size):
         sampler.draw_drafts(logits, None, records, 1)
         sampler.draw_drafts(logits[:, :count].bfloat16(), tokens, records, 0, tokens)
         sampler.verify(logits, tokens, tokens, records)
+        sampler.operations.process_logits(logits, records[:, :2].contiguous())
         sampler.operations.compute_logprobs(logits, records[:, : 4 + count].contiguous())
 
 

@@ -63,6 +63,7 @@ class Outcome:
     logits: np.ndarray
     tickets: np.ndarray | None
     verdict: tuple
+    processed_logits: np.ndarray | None = None
 
 
 def by_row(logits):
@@ -70,7 +71,7 @@ def by_row(logits):
     return lambda drafts: logits[len(drafts)]
 
 
-def run_round(requests, method="block", *, uses_kernels=True, reads_tickets=False):
+def run_round(requests, method="block", *, uses_kernels=True, reads_tickets=False, processes_logits=False):
     """Return the outcomes. The slots are in reverse order, and rows and records are padded, with NaN for logits."""
     count = len(requests)
     vocab_size = requests[0].target_logits(()).size
@@ -109,6 +110,10 @@ def run_round(requests, method="block", *, uses_kernels=True, reads_tickets=Fals
         from tests.dspark.sampling.on_device import probes
 
         tickets = probes.compute_tickets(device_logits, sampler.operations.scratch).cpu().numpy()
+    processed = None
+    if processes_logits:
+        row_slots = slots.repeat(depths + 1).tolist()
+        processed = sampler.process_logits(device_logits, range(row_count - 1), row_slots).cpu().numpy()
 
     outcomes = []
     for request, slot, drafts, first_row, (accepted, token, status) in zip(
@@ -124,6 +129,7 @@ def run_round(requests, method="block", *, uses_kernels=True, reads_tickets=Fals
         outcomes.append(
             Outcome(request, drafts, rows, logits[span], None if tickets is None else tickets[span], verdict)
         )
+        outcomes[-1].processed_logits = None if processed is None else processed[span]
     return outcomes
 
 

@@ -16,7 +16,7 @@ from dspark.sampling.on_device import check, sizes
 from dspark.sampling.on_device.records import Status
 from dspark.sampling.on_device.sampler import DeviceSampler
 from dspark.sampling.philox import Domain, Keys
-from dspark.sampling.processors import SamplingPolicy, target_row
+from dspark.sampling.processors import SamplingPolicy, process_logits, target_row
 from dspark.sampling.row import MASS
 from dspark.sampling.tickets import TOTAL
 from dspark.sampling.verify import sample_target_only, verify_greedy, verify_match, verify_ratio
@@ -239,6 +239,24 @@ def test_logprobs_are_those_of_the_cpu_and_depend_only_on_their_row(vocab_size, 
         np.testing.assert_allclose(found.top, wanted.top, rtol=0, atol=1e-5)
     assert results[4:] == [None, None]
     assert sampler.read_logprobs(logits[1:2].clone(), [0], [5], [12], [()]) == results[1:2]
+
+
+def test_processed_logits_are_those_of_the_cpu_and_keep_every_token_that_has_tickets(vocab_size):
+    logits = cases.make_logits(2, 2, vocab_size)
+    edits = LogitEdits(logit_bias={3: 9.0}, frequency_penalty=1.5, bad_words=((4,),))
+    policies = [SamplingPolicy(0.1), SamplingPolicy(0.7, top_k=1), SamplingPolicy(1.3, 50, top_p=0.9, min_p=0.002)]
+    requests = [Request(by_row(logits), policy) for policy in policies]
+    requests += [
+        Request(by_row(logits), policy, edits=edits, one_hot_drafts=(3,))
+        for policy in (SamplingPolicy(0.0), SamplingPolicy(2.0, top_p=0.77))
+    ]
+    for outcome in run_round(requests, reads_tickets=True, processes_logits=True):
+        policy = outcome.request.policy
+        states = BlockStates(outcome.request.edit_state(vocab_size), outcome.drafts)
+        for index, found in enumerate(outcome.processed_logits):
+            wanted = process_logits(outcome.logits[index], policy, states.at(index))
+            np.testing.assert_allclose(found, wanted, rtol=1e-5, atol=1e-5)
+            assert policy.temperature == 0 or np.isfinite(found[outcome.tickets[index] > 0]).all()
 
 
 def test_coins_are_those_of_philox():
