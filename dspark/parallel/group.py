@@ -152,25 +152,14 @@ class RankGroup:
 
             self._native_gather = NativeCallback(gather, self.size, self.together)
 
-    def start(self) -> None:
-        """Wait until all ranks have loaded. From here on the step deadline holds."""
-        self._begin_step_deadline()
-        self.on_start()
-
-    @contextmanager
-    def loading(self) -> Iterator[None]:
-        """Let the load deadline hold instead of the step deadline during the block, and wait for all ranks after it."""
-        self.heartbeats.expect_within(self.load_silence_s)
-        for connection in self.connections:
-            connection.timeout_s = self.load_deadline_s
-        yield
-        self._begin_step_deadline()
-
-    def _begin_step_deadline(self) -> None:
+    def start(self, *, is_first: bool = True) -> None:
+        """Wait until all ranks have loaded, at first or new weights later. From here on the step deadline holds."""
         self._vote(True)  # a barrier
         self.heartbeats.expect_within(self.step_deadline_s)
         for connection in self.connections:
             connection.timeout_s = self.step_deadline_s
+        if is_first:
+            self.on_start()
 
     def excuse_silence(self, rank: int) -> bool:
         """Return whether the step deadline is suspended: `rank` is unreachable, but no request is waiting for it.

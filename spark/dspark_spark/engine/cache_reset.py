@@ -3,6 +3,7 @@
 import time
 
 from dspark_spark.engine.cache.disk_tier import FLUSH_TIMEOUT_S, DiskTier
+from dspark_spark.engine.cache.transfer_scheduler import TransferScheduler
 from dspark_spark.engine.engine import Engine
 
 _DISK_POLL_S = 0.001
@@ -35,4 +36,6 @@ def rename_stored_prefixes(core: Engine, weights: str) -> None:
     deadline_s = time.monotonic() + FLUSH_TIMEOUT_S
     while (old_tier.advance() or old_tier.has_work) and time.monotonic() < deadline_s:
         time.sleep(_DISK_POLL_S)  # a state that is being written stays pinned in RAM until this tier sees its end
-    core.replace_disk_tier(DiskTier(core.files, core.model, core.cache, core.contexts))
+    core.disk_tier = DiskTier(core.files, core.model, core.cache, core.contexts)
+    time_share = core.settings.transfer_time_share
+    core.transfers = TransferScheduler(core.cache.transfers, core.disk_tier, time_share, core.scheduler.ready)

@@ -220,7 +220,7 @@ class Engine:
     @property
     def has_work(self) -> bool:
         """Whether the engine has a request that is not parked, or KV transfers left."""
-        return bool(self.scheduler.running or self.scheduler.waiting or self._arrived) or self._transfers.has_work
+        return bool(self.scheduler.running or self.scheduler.waiting or self._arrived) or self.transfers.has_work
 
     @property
     def prefix_counts(self) -> PrefixCounts:
@@ -274,7 +274,7 @@ class Engine:
         self.model = model
         self.cache = cache
         self.scheduler.attach_cache(cache)
-        self._transfers = TransferScheduler(
+        self.transfers = TransferScheduler(
             cache.transfers, self.disk_tier, settings.transfer_time_share, self.scheduler.ready
         )
         self._prefill = PrefillPlanner(
@@ -323,14 +323,7 @@ class Engine:
         self._earlier_counts = PrefixCounts(counts.restored, counts.evicted)
         self.has_target = False
         self.disk_tier = None
-        del self.model, self.cache, self._transfers
-
-    def replace_disk_tier(self, disk_tier: DiskTier) -> None:
-        """Use another disk tier from now on. No request may be running."""
-        self.disk_tier = disk_tier
-        self._transfers = TransferScheduler(
-            self.cache.transfers, disk_tier, self.settings.transfer_time_share, self.scheduler.ready
-        )
+        del self.model, self.cache, self.transfers
 
     def run_stage(self, events: Iterable[Event], now_ns: int) -> StageOutput:
         """Queue the events, and run the next stage. The time until the next call is attributed to this stage."""
@@ -381,7 +374,7 @@ class Engine:
             self.link.pump()
         if (kv_cache_tokens := self.cache.pool.capacity_tokens) < self.settings.max_context or self.scheduler.parked:
             self.overlong.enforce(kv_cache_tokens, now_s)
-        has_transfer_time = self._transfers.grant_piece(now_s)
+        has_transfer_time = self.transfers.grant_piece(now_s)
         self.scheduler.admit(has_transfer_time)
         if self.embeddings.has_work:
             for sequence, error in self.embeddings.advance(self.model.description):
@@ -389,11 +382,11 @@ class Engine:
                 self._finish(sequence, end, is_kv_valid=True)
         if self._tally.discards:
             self._report({})  # there may be no further step to count the drafts of cancelled requests
-        if not self.scheduler.ready() or self._transfers.should_wait_for_disk(now_s):
-            self._output.awaits_disk = self._transfers.awaits_disk
-            self._output.awaits_encoder = self.scheduler.awaits_encoder() and not self._transfers.has_work
+        if not self.scheduler.ready() or self.transfers.should_wait_for_disk(now_s):
+            self._output.awaits_disk = self.transfers.awaits_disk
+            self._output.awaits_encoder = self.scheduler.awaits_encoder() and not self.transfers.has_work
             return StepStage.ADMIT
-        return StepStage.ASK if self._transfers.try_end_gap(now_s) else StepStage.ADMIT
+        return StepStage.ASK if self.transfers.try_end_gap(now_s) else StepStage.ADMIT
 
     def _ask(self) -> StepStage:
         """Choose prefill chunks and depths, and send the STEP messages that ask workers for drafts."""
@@ -508,7 +501,7 @@ class Engine:
         elif step.max_drafted_depth:
             self.stopwatch.split("verify", "drafter", step.drafter_s)
         laps = self.stopwatch.end()
-        self._transfers.pass_s = laps.get("verify", 0.0)
+        self.transfers.pass_s = laps.get("verify", 0.0)
         if batch.prefilling:
             self._prefill_tokens += sum(chunk for _, chunk in batch.prefilling)
             self._prefill_s += laps.get("verify", 0.0)

@@ -4,7 +4,8 @@ Each process stages its part in host memory, and commits only once all have repo
 them refuses does not end the group. `dspark.targets.checkpoints` explains the steps.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, cast
 
@@ -46,13 +47,13 @@ def reload_on_rank(
     group: RankGroup, plan: ReloadWeights, engine: ModelEngine | None, share: Target, load_share: PartLoader
 ) -> str:
     """Do one tensor-parallel rank's work for `plan`. Return why the group keeps its old weights, or ""."""
-    with group.loading():
+    with _loading(group):
         commit, own_refusal = try_staging(plan, engine, share, load_share)
     padded_refusal = np.frombuffer(own_refusal.encode().ljust(MAX_REFUSAL_BYTES), np.uint8)
     refusals = [text.tobytes().decode(errors="replace").rstrip() for text in group.all_gather(padded_refusal)]
     refusal = name_first_refusal(group, refusals)
     if commit is not None and not refusal:
-        with group.loading():
+        with _loading(group):
             commit()
     return refusal
 
@@ -60,3 +61,13 @@ def reload_on_rank(
 def name_first_refusal(group: RankGroup, refusals: Sequence[str]) -> str:
     """Return the first of all ranks' `refusals` with the name of its rank, or "" if all are empty."""
     return next((f"{group.heartbeats.name(rank)}: {refusal}" for rank, refusal in enumerate(refusals) if refusal), "")
+
+
+@contextmanager
+def _loading(group: RankGroup) -> Iterator[None]:
+    """Let the load deadline hold instead of the step deadline during the block, and wait for all ranks after it."""
+    group.heartbeats.expect_within(group.load_silence_s)
+    for connection in group.connections:
+        connection.timeout_s = group.load_deadline_s
+    yield
+    group.start(is_first=False)

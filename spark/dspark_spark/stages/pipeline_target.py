@@ -14,6 +14,7 @@ ends early when a new request or a cancellation is waiting.
 import time
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import partial
 from itertools import accumulate, pairwise
 
 import numpy as np
@@ -27,13 +28,14 @@ from dspark.models.saved import Saved
 from dspark.models.segments import ForwardResult, Segment, Taps
 from dspark.parallel.connection import OutOfStepError
 from dspark.process.health.progress import EXPECTED_TIME_FACTOR
-from dspark.targets.checkpoints import Checkpoint, CheckpointError
 from dspark_spark.engine.expected_times import ExpectedTimes, estimate_segments_work
-from dspark_spark.ranks import plans, reloading, stored_shares
+from dspark_spark.ranks import plans, stored_shares
 from dspark_spark.ranks.cache_leader import CacheHandle, CacheLeader
 from dspark_spark.ranks.named_caches import NamedCaches
+from dspark_spark.ranks.reloading import PartLoader
 from dspark_spark.stages import messages, micro_batches
 from dspark_spark.stages.relay import StageCall, StageRelay
+from dspark_spark.stages.reloading import reload_stages
 
 _WHOLE_TARGET_ARRAYS = 2
 """The arrays of a prefix that is saved in a single machine's format: header and data. `stored_shares` has more."""
@@ -117,7 +119,7 @@ class PipelineTarget(CacheLeader):
         description: ModelDescription,
         overhead_tokens: float,
         saved_layers: SavedLayers | None,
-        load_layers: reloading.PartLoader,
+        load_layers: PartLoader,
     ) -> None:
         super().__init__(relay.group, NamedCaches(last), description)
         self.report: list[dict[str, object]] = [
@@ -130,25 +132,8 @@ class PipelineTarget(CacheLeader):
         self.stages = stages
         self._overhead_tokens = overhead_tokens
         self._saved_layers = saved_layers
-        self._load_layers = load_layers
+        self.reload_weights = partial(reload_stages, relay, last, load_layers)
         self._passes_s = 0.0
-
-    def reload_weights(self, checkpoint: Checkpoint) -> None:
-        """Give all pipeline stages the checkpoint's weights, or else none of them. Raises CheckpointError."""
-        group = self._group
-        plan = plans.ReloadWeights(str(checkpoint.folder), checkpoint.weights_digest)
-        with group.together():
-            group.heartbeats.expect_within(group.load_silence_s)
-            wait_for_replies = self._relay.ask_all([plan] * (group.size - 1), messages.Staged, group.load_deadline_s)
-            commit, host_refusal = reloading.try_staging(plan, checkpoint.engine, self._host_stage, self._load_layers)
-            refusal = reloading.name_first_refusal(
-                group, [host_refusal, *(reply.refusal for reply in wait_for_replies())]
-            )
-            self._relay.tell_all(messages.EndReload(commits=not refusal))
-            group.heartbeats.expect_within(group.step_deadline_s)
-        if commit is None or refusal:
-            raise CheckpointError(refusal)
-        commit()
 
     def report_waits(self, on_wait: Callable[[], None]) -> None:
         """Call `on_wait` several times a second while waiting for another pipeline stage."""

@@ -42,6 +42,8 @@ NOT_RUN = {
     r"export ENABLE_OLLAMA_API": "tests/e2e/clients/test_open_webui.py runs Open WebUI with these values",
     r"dspark restart router": "it needs a running cluster; tests/dspark/app/launcher/test_service.py restarts a router",
     r"curl \S+/v1/embeddings": "it needs an embedding model; tests/e2e/embeddings/test_servers.py asks a tiny one",
+    r"dspark serve --weights-dir|curl \S+/collective_rpc": "they need checkpoints; tests/spark/trainer/ runs them",
+    r"python examples/policy_gradient.py": "it takes minutes; tests/spark/trainer/test_example.py has a short run",
     r"lm_eval ": "it needs a program that the tests do not install, and a data set",
     r"dspark stop coder": "it needs a server of several models; tests/dspark/app/multi_model/test_gateway.py runs it",
     r"dspark (pull|rm) ": "it changes the cache of models; tests/dspark/hub/test_storage.py runs it with a mock hub",

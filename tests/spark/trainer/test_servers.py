@@ -1,6 +1,7 @@
 """A trainer and its clients on real servers: alone, on ranks, on pipeline stages, behind a router, and in Python."""
 
 import json
+import re
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
@@ -65,8 +66,15 @@ class Trained:
     def count_cached_tokens(self):
         return self.complete().json()["usage"]["prompt_tokens_details"]["cached_tokens"]
 
-    def wait_until_generating(self):
-        wait_until(lambda: self.get("/ready").json()["engine"]["load"]["running"])
+    def count_generated_tokens(self):
+        return sum(map(float, re.findall(r"^\S*generation_tokens_total\S* (\S+)", self.get("/metrics").text, re.M)))
+
+    def begin(self, pool, send_request):
+        """Send a request in a thread of the pool, and return its future once it has generated tokens."""
+        earlier_count = self.count_generated_tokens()
+        running = pool.submit(send_request)
+        wait_until(lambda: self.count_generated_tokens() > earlier_count)
+        return running
 
     def stream(self, on_chunk, max_tokens):
         """Return the only fingerprint of a whole stream, and its tokens."""
@@ -224,8 +232,7 @@ def test_an_abort_gives_partial_answers_and_ends_the_wait_of_new_weights(server)
     old_fingerprint = server.load("step-1")
     with ThreadPoolExecutor() as pool:
         fields = ENDLESS | {"logprobs": 1, "echo": True, "prompt_logprobs": 0, "best_of": 101, "temperature": 1}
-        running = pool.submit(server.complete, {"x-request-id": "mine"}, **fields)
-        server.wait_until_generating()
+        running = server.begin(pool, lambda: server.complete({"x-request-id": "mine"}, **fields))
         assert server.reload("step-2", timeout=0.01).json()["error"]["code"] == "requests_running"
         assert server.call("/reset_prefix_cache").json() == {"success": False}
         assert server.call("/reset_prefix_cache?reset_running_requests=true").json() == {"success": True}
@@ -243,8 +250,7 @@ def test_an_abort_gives_partial_answers_and_ends_the_wait_of_new_weights(server)
 def check_pause(server):
     chat = {"messages": [{"role": "user", "content": "a"}], "max_tokens": 1900, "n": 100, "ignore_eos": True}
     with ThreadPoolExecutor() as pool:
-        running = pool.submit(server.call, "/v1/chat/completions", chat | {"logprobs": True}, CLIENT_KEY)
-        server.wait_until_generating()
+        running = server.begin(pool, lambda: server.call("/v1/chat/completions", chat | {"logprobs": True}, CLIENT_KEY))
         assert server.call("/pause").json() == {"status": "paused"}
         assert running.result().json()["choices"][-1]["finish_reason"] == "abort"
     assert server.call("/is_paused", method="GET").json() == {"is_paused": True}
@@ -303,9 +309,9 @@ def test_the_router_updates_all_replicas_and_a_killed_one_catches_up(packed_pair
         assert router.call("/pause", key=CLIENT_KEY).status_code == 401
         assert len(router.reload("step-2").json()["results"]) == 2
         assert router.reload("half-written").status_code == 400
-        references = list_references(router, ["step-2", "step-1"], max_tokens=200)
+        references = list_references(router, ["step-2", "step-1"], max_tokens=100)
         updates = [kill_and_update, lambda: wait_until(lambda: count_replicas_up() == 2), lambda: None]
-        assert stream_during(router, updates, max_tokens=200) == references
+        assert stream_during(router, updates, max_tokens=100) == references
         check_pause(router)
 
 
