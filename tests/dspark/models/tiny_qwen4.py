@@ -62,6 +62,18 @@ VARIANTS = {
     "dense": ("qwen4_text", {"intermediate_size": 96, "output_gate_type": None}),
     "flash-next": ("qwen4_exp_text", EXPERTS | TABLE | {"ngram_size": 2, "ple_conv_kernel_size": 3, "hc_count": 2}),
 }
+TWO_LAYERS = {
+    "num_hidden_layers": 2,
+    "layer_types": ["linear_attention", "full_attention"],
+    "ple_layer_ids": [1],
+    "hc_count": 2,
+    "linear_num_key_heads": 1,
+    "linear_num_value_heads": 1,
+    "num_attention_heads": 2,
+    "num_key_value_heads": 1,
+    "indexer_budget": 16,
+}
+"""Changes for a model that is quicker on the CUDA mock. Its attention drops blocks from position 19 on."""
 _GGUF_KEYS = {
     "hyper_connection.count": "hc_count",
     "hyper_connection.low_rank": "hc_lowrank",

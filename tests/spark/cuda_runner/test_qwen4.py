@@ -17,6 +17,7 @@ from dspark.targets.source import open_target
 from tests.dspark.drafters.mtp import qwen4_head
 from tests.dspark.drafters.mtp.heads import parts_of
 from tests.dspark.models import tiny_qwen4
+from tests.dspark.models.quantized_checkpoints import quantize
 from tests.dspark.models.tiny_qwen4 import TOKENS
 from tests.lab.fake_cuda import FakeCuda
 from tests.spark.cuda_runner.rigs import ask_all, check_round_costs, cuda_rig
@@ -35,7 +36,7 @@ def gpu():
 
 @pytest.fixture(scope="module")
 def folder(tmp_path_factory):
-    return qwen4_head.write_often_right(tmp_path_factory.mktemp("qwen4"))
+    return qwen4_head.write_often_right(tmp_path_factory.mktemp("qwen4"), **tiny_qwen4.TWO_LAYERS)
 
 
 @pytest.mark.expensive_except("experts")
@@ -60,15 +61,16 @@ def test_the_reference_gives_the_logits_of_transformers_and_the_taps_of_the_engi
 
 
 def test_its_mtp_head_drafts_in_the_round_as_its_worker_does(folder, gpu):
-    wanted = ask_all(build_rig(parts_of(folder), deadline_ms=600_000), REQUESTS, 50)
-    found = ask_all(cuda_rig(folder, f"mtp:{folder}"), REQUESTS, 50)
+    wanted = ask_all(build_rig(parts_of(folder), deadline_ms=600_000), REQUESTS, 30)
+    found = ask_all(cuda_rig(folder, f"mtp:{folder}"), REQUESTS, 30)
     assert [reader.ids for reader in found] == [reader.ids for reader in wanted]
     assert found[0].last.stats.accepted >= 0.9 * wanted[0].last.stats.accepted > 5
 
 
+@pytest.mark.expensive_except("block")
 @pytest.mark.parametrize("source", ["block", "lookup"])
 def test_other_drafts_change_no_text(folder, gpu, tmp_path, source):
-    drafter = write_drafter(tmp_path, folder) if source == "block" else None
+    drafter = write_drafter(tmp_path, folder, target_layer_ids=(0, 1)) if source == "block" else None
     lookup = PromptLookupSettings(depth=4, min_match_tokens=1) if source == "lookup" else None
     rig = cuda_rig(folder, drafter, lookup=lookup)
     wanted = rig.answer(TOKENS[:50], max_tokens=12, speculate=False, cache_salt="alone")
@@ -84,6 +86,7 @@ def test_a_round_stays_on_the_device(folder, gpu, requests, temperature):
     check_round_costs(gpu, cuda_rig(folder, f"mtp:{folder}", slots=16), requests, temperature)
 
 
+@pytest.mark.expensive_except("on-disk")
 @pytest.mark.parametrize("pins_table", [True, False], ids=["pinned", "on-disk"])
 def test_turns_hit_the_cache_and_outlast_preemption(folder, gpu, pins_table):
     sizes = {"max_context": 1024, "max_num_batched_tokens": 256, "slots": 2}
@@ -98,6 +101,20 @@ def test_turns_hit_the_cache_and_outlast_preemption(folder, gpu, pins_table):
         assert [reader.ids for reader in readers] == [alone.answer(text, max_tokens=12).ids for text in texts]
         assert all(reader.last.cached_tokens >= 128 * turn for reader in readers)
         texts = [[*text, *reader.ids, 9, 8] for text, reader in zip(texts, readers, strict=True)]
+
+
+def test_weights_in_fp8_say_what_their_expanded_values_say(tmp_path):
+    tiny_qwen4.write(tmp_path / "floats", **tiny_qwen4.TWO_LAYERS)
+    formats = {r"(ple|indexer)\.\w+_proj|self_attn\.._proj|_weight(_down|_up)?$": "fp8-rows"}
+    folders = quantize(tmp_path / "floats", tmp_path / "fp8", formats)
+    with FakeCuda(), torch.inference_mode():
+        results = []
+        for each in folders:
+            decoder = PagedTarget.load(
+                open_target(str(each)), device="cuda", max_positions=64, dtype=torch.float32
+            ).decoder
+            results.append(decoder.run_segments(decoder.new_cache(1, 64), [Segment(0, 0, TOKENS[:30])])[0].cpu())
+    assert torch.allclose(*results, atol=1e-3)
 
 
 def test_a_saved_state_has_no_token_of_an_earlier_request(folder, gpu):

@@ -79,7 +79,8 @@ class _SparseAttention(PagedAttention):
         config = self._indexer.config
         scratch = self.cache.attention_scratch
         index_queries = block_selection.store_keys(self._projected, self._indexer, self._index_pages, addresses)
-        selected = block_selection.select(index_queries, config, self._index_pages.blocks, addresses, scratch)
+        block_pages = self._index_pages.blocks
+        selected = block_selection.select(index_queries, config, block_pages, addresses, first_keys, scratch)
         scale = self.scale_for(q)
         attended: Tensor = sparse_attention.attend(q, config, selected, pages, addresses, first_keys, scale, scratch)
         return attended
@@ -116,13 +117,12 @@ def _attend_by_request(
         block_table = block_tables[slot]
         start = host_positions[rows.start]
         block_keys = _update_index_keys(indexer, index_pages, block_table, raw_keys[rows], start)
-        mask = mark_visible(indexer.config, index_queries[rows], block_keys, start)
+        mask = mark_visible(indexer.config, index_queries[rows], block_keys, start, first_keys[rows])
         positions = torch.arange(int(first_keys[rows].min()), mask.shape[1], device=queries.device)
-        mask = mask[:, positions] & (positions >= first_keys[rows, None])
         entries = pages[block_table[positions // PAGE_TOKENS], :, :, positions % PAGE_TOKENS]
         keys, values = entries.permute(1, 2, 0, 3)[:, None]
         attended[rows] = F.scaled_dot_product_attention(
-            queries[rows].transpose(0, 1)[None], keys, values, mask, scale=scale, enable_gqa=True
+            queries[rows].transpose(0, 1)[None], keys, values, mask[:, positions], scale=scale, enable_gqa=True
         )[0].transpose(0, 1)
     return attended.flatten(1)
 

@@ -182,9 +182,10 @@ def _compare_selections(device: torch.device, config: IndexerConfig) -> str | No
     positions = torch.arange(start, start + _COMPARED_TOKENS)
     pages = keys.view(page_count, blocks_per_page, 2, -1).transpose(1, 2).contiguous().to(device, torch.bfloat16)
     block_tables = torch.arange(page_count, dtype=torch.int32)[None]
-    addresses = block_tables.to(device), torch.zeros_like(positions).to(device), positions.to(device)
+    zeros = torch.zeros_like(positions, device=device)
+    addresses = block_tables.to(device), zeros, positions.to(device)
     scratch = torch.empty(32 * len(keys), device=device)
-    selected = block_selection.select(queries.to(device, torch.bfloat16), config, pages, addresses, scratch)
+    selected = block_selection.select(queries.to(device, torch.bfloat16), config, pages, addresses, zeros, scratch)
     is_visible = mark_visible(config, queries, keys, start)[:, :: config.block_tokens]
     expected = [row.nonzero()[: config.budget_blocks, 0].tolist() for row in is_visible]
     return None if selected.tolist() == expected else "the kernels select the wrong blocks for attention on this GPU"

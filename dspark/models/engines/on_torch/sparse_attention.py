@@ -137,15 +137,24 @@ class SparseAttention:
         return torch.zeros_like(is_visible, dtype=self._cache.dtype).masked_fill_(~is_visible, -torch.inf)
 
 
-def mark_visible(indexer: IndexerConfig, queries: Tensor, block_keys: Tensor, start: int) -> Tensor:
-    """Return which positions the tokens from `start` on attend to, as booleans [tokens, positions]."""
+def mark_visible(
+    indexer: IndexerConfig, queries: Tensor, block_keys: Tensor, start: int, first_keys: Tensor | None = None
+) -> Tensor:
+    """Return which positions the tokens from `start` on attend to, as booleans [tokens, positions].
+
+    With `first_keys`, a token neither sees the positions before its own, nor selects a block that lies before it.
+    """
     block_tokens = indexer.block_tokens
     end = start + len(queries)
     positions = torch.arange(end, device=queries.device)
     is_visible = positions <= positions[start:, None]
+    if first_keys is not None:
+        is_visible &= positions >= first_keys[:, None]
     if (complete_blocks := end // block_tokens) > indexer.budget_blocks:
         is_incomplete = positions[:complete_blocks] >= (positions[start:, None] + 1) // block_tokens
         scores = _score_blocks(queries, block_keys[:complete_blocks]).masked_fill_(is_incomplete, -torch.inf)
+        if first_keys is not None:
+            scores.masked_fill_(positions[:complete_blocks] < first_keys[:, None] // block_tokens, -torch.inf)
         is_kept = is_incomplete.scatter(1, best_blocks(scores, indexer.budget_blocks), True)
         is_position_kept = is_kept[..., None].expand(-1, -1, block_tokens).flatten(1)
         is_visible[:, : complete_blocks * block_tokens] &= is_position_kept

@@ -2,6 +2,8 @@
 
 `config.IndexerConfig` has the formulas, and `paged_sparse_attention` the layout of the pages. A block's score depends
 only on its key and on the token's queries. The selection compares integers, and so has no order to keep.
+
+A token's *candidates* are its complete blocks, from the one with its first key on. Only a drafter leaves out keys.
 """
 
 import torch
@@ -62,10 +64,11 @@ def _average_raw_keys(
     total = tl.load(new_key + dims, is_dim, 0.0).to(tl.float32)
     for distance in tl.static_range(1, BLOCK_TOKENS):
         is_in_pass = tl.load(own_slot - distance, token >= distance, -1) == tl.load(own_slot)
-        new = tl.load(new_key - distance * (HEADS + 1) * HEAD_DIM + dims, is_dim & is_in_pass, 0.0)
+        new_dims = tl.where(is_in_pass, HEAD_DIM, 0)
+        new = tl.load(new_key - distance * (HEADS + 1) * HEAD_DIM + dims, is_dim & (dims < new_dims), 0.0)
         offsets = _locate_keys(block_table, position - distance, dims, position >= distance, _PAGE_TOKENS, HEAD_DIM)
-        stored = tl.load(raw_pages + offsets, is_dim & (is_in_pass == 0), 0.0)
-        total += tl.where(is_in_pass, new.to(tl.float32), stored.to(tl.float32))
+        stored = tl.load(raw_pages + offsets, is_dim & (dims >= new_dims), 0.0)
+        total += tl.where(dims < new_dims, new.to(tl.float32), stored.to(tl.float32))
     return total / BLOCK_TOKENS
 
 
@@ -149,6 +152,7 @@ def _score_blocks(
     block_tables,
     slots,
     positions,
+    first_keys,
     scores,
     score_stride,
     token_count,
@@ -160,19 +164,22 @@ def _score_blocks(
     BUDGET_BLOCKS: tl.constexpr,
     TILE_BLOCKS: tl.constexpr,
 ):
-    """Score the complete blocks of a tile of tokens. Only the programs of a tile's first token have work."""
+    """Score the candidates of a tile of tokens. Only the programs of a tile's first token have work."""
     first_token = tl.program_id(0)
     slot = tl.load(slots + first_token)
     if tl.load(slots + first_token - 1, first_token % _TILE_TOKENS != 0, -1) != slot:
         tokens = first_token + tl.arange(0, _TILE_TOKENS)
         is_token = tokens < tl.minimum((first_token // _TILE_TOKENS + 1) * _TILE_TOKENS, token_count)
         is_token &= tl.load(slots + tokens, is_token, -1) == slot
-        block_count = (tl.max(tl.load(positions + tokens, is_token, 0).to(tl.int32)) + 1) // BLOCK_TOKENS
-        end_block = tl.where(block_count > BUDGET_BLOCKS, block_count, 0)  # otherwise all blocks are selected
+        first_blocks = tl.load(first_keys + tokens, is_token, 0).to(tl.int32) // BLOCK_TOKENS
+        end_blocks = (tl.load(positions + tokens, is_token, 0).to(tl.int32) + 1) // BLOCK_TOKENS
+        has_choice = end_blocks - first_blocks > BUDGET_BLOCKS
+        start_block = tl.min(tl.where(has_choice, first_blocks, 1 << 30)) + tl.program_id(1) * TILE_BLOCKS
+        end_block = tl.max(tl.where(has_choice, end_blocks, 0))
         block_table = block_tables + slot * pages_per_slot
         dims = tl.arange(0, PADDED_DIM)[None, :]
         is_dim = dims < HEAD_DIM
-        for first_block in range(tl.program_id(1) * TILE_BLOCKS, end_block, tl.num_programs(1) * TILE_BLOCKS):
+        for first_block in range(start_block, end_block, tl.num_programs(1) * TILE_BLOCKS):
             blocks = first_block + tl.arange(0, TILE_BLOCKS)
             is_block = blocks < end_block
             offsets = _locate_keys(
@@ -199,17 +206,19 @@ def _load_ranks(token_scores, blocks, block_count):
 def _select_blocks(
     scores,
     positions,
+    first_keys,
     selected,
     score_stride,
     BLOCK_TOKENS: tl.constexpr,
     BUDGET_BLOCKS: tl.constexpr,
     STEP: tl.constexpr,
 ):
-    """List a token's best blocks in ascending order, if it has more than the budget."""
+    """List a token's best candidates in ascending order, if it has more than the budget."""
     token = tl.program_id(0)
-    block_count = (tl.load(positions + token).to(tl.int32) + 1) // BLOCK_TOKENS
+    start_block = tl.load(first_keys + token).to(tl.int32) // BLOCK_TOKENS
+    block_count = (tl.load(positions + token).to(tl.int32) + 1) // BLOCK_TOKENS - start_block
     if block_count > BUDGET_BLOCKS:
-        token_scores = scores + token * score_stride
+        token_scores = scores + token * score_stride + start_block
         # Raise a threshold bit by bit, until just the budget reaches it, or it is the score of a tie.
         threshold = tl.zeros((), tl.int32)
         bit = tl.full((), 1 << 30, tl.int32)
@@ -237,7 +246,7 @@ def _select_blocks(
             wins_tie = (ranks == threshold) & (tie_count + tl.cumsum(ties, 0) <= BUDGET_BLOCKS - exceeding_count)
             is_selected = (ranks > threshold) | wins_tie
             places = listed_count + tl.cumsum(is_selected.to(tl.int32), 0) - 1
-            tl.store(selected + token * BUDGET_BLOCKS + places, blocks, is_selected)
+            tl.store(selected + token * BUDGET_BLOCKS + places, start_block + blocks, is_selected)
             listed_count += tl.sum(is_selected.to(tl.int32))
             tie_count += tl.sum(ties)
 
@@ -278,8 +287,10 @@ def store_keys(projected: Tensor, indexer: BlockIndexer, pages: IndexPages, addr
 
 
 @torch.overrides.wrap_torch_function(lambda queries, *others: (queries,))
-def select(queries: Tensor, config: IndexerConfig, pages: Tensor, addresses: Addresses, scratch: Tensor) -> Tensor:
-    """Return each token's best blocks, as [tokens, budget]. A row is undefined if all complete blocks fit the budget.
+def select(
+    queries: Tensor, config: IndexerConfig, pages: Tensor, addresses: Addresses, first_keys: Tensor, scratch: Tensor
+) -> Tensor:
+    """Return each token's best blocks, as [tokens, budget]. A row is undefined if all its candidates fit the budget.
 
     `pages` has the block keys. The tokens take turns at the `scratch` memory, which holds their scores.
     """
@@ -304,6 +315,7 @@ def select(queries: Tensor, config: IndexerConfig, pages: Tensor, addresses: Add
             block_tables,
             slots[turn],
             positions[turn],
+            first_keys[turn],
             scratch,
             score_stride,
             token_count,
@@ -314,6 +326,6 @@ def select(queries: Tensor, config: IndexerConfig, pages: Tensor, addresses: Add
             num_warps=4,
             num_stages=2,
         )
-        arguments = scratch, positions[turn], selected[turn], score_stride
+        arguments = scratch, positions[turn], first_keys[turn], selected[turn], score_stride
         launch(_select_blocks, (token_count,), *arguments, **sizes, STEP=SELECTED_SCORES_PER_STEP, num_warps=8)
     return selected

@@ -28,9 +28,10 @@ _NO_SCORE = tl.constexpr(-1e30)
 
 
 @triton.jit
-def _count_listed(slot, position, padding_slot, BLOCK_TOKENS: tl.constexpr, BUDGET_BLOCKS: tl.constexpr):
+def _count_listed(slot, position, first_key, padding_slot, BLOCK_TOKENS: tl.constexpr, BUDGET_BLOCKS: tl.constexpr):
     """Return the length of a token's list, which is empty for padding."""
-    count = tl.minimum((position + 1) // BLOCK_TOKENS, BUDGET_BLOCKS) * BLOCK_TOKENS + (position + 1) % BLOCK_TOKENS
+    candidate_count = (position + 1) // BLOCK_TOKENS - first_key // BLOCK_TOKENS
+    count = tl.minimum(candidate_count, BUDGET_BLOCKS) * BLOCK_TOKENS + (position + 1) % BLOCK_TOKENS
     return tl.where(slot == padding_slot, 0, count)
 
 
@@ -63,13 +64,16 @@ def _attend_to_blocks(
     span = tl.program_id(2)
     slot = tl.load(slots + token)
     position = tl.load(positions + token).to(tl.int32)
-    listed_count = _count_listed(slot, position, padding_slot, BLOCK_TOKENS, BUDGET_BLOCKS)
+    first_key = tl.load(first_keys + token).to(tl.int32)
+    listed_count = _count_listed(slot, position, first_key, padding_slot, BLOCK_TOKENS, BUDGET_BLOCKS)
     end_place = tl.minimum(listed_count, (span + 1) * SPAN_TOKENS)
     if span * SPAN_TOKENS < end_place:
         block_table = block_tables + slot * pages_per_slot
         complete_blocks = (position + 1) // BLOCK_TOKENS
-        has_selection = complete_blocks > BUDGET_BLOCKS
-        first_key = tl.load(first_keys + token).to(tl.int32)
+        first_block = first_key // BLOCK_TOKENS
+        # Without a selection, a list is consecutive blocks. After one, only the incomplete block follows.
+        selected_count = tl.where(complete_blocks - first_block > BUDGET_BLOCKS, BUDGET_BLOCKS, 0)
+        skipped_blocks = tl.maximum(complete_blocks - BUDGET_BLOCKS, first_block)
         is_head = tl.arange(0, PADDED_GROUP) < GROUP
         rows = (token * KV_HEADS + kv_head) * GROUP + tl.arange(0, PADDED_GROUP)
         dims = tl.arange(0, PADDED_DIM)[None, :]
@@ -82,9 +86,9 @@ def _attend_to_blocks(
         for first_place in range(span * SPAN_TOKENS, end_place, TILE):
             places = first_place + tl.arange(0, TILE)
             indices = places // BLOCK_TOKENS
-            is_selected = has_selection & (indices < BUDGET_BLOCKS)
+            is_selected = indices < selected_count
             blocks = tl.load(selected + token * BUDGET_BLOCKS + indices, is_selected, 0)
-            blocks = tl.where(is_selected, blocks, tl.where(has_selection, complete_blocks, indices))
+            blocks = tl.where(is_selected, blocks, skipped_blocks + indices)
             key_positions = blocks * BLOCK_TOKENS + places % BLOCK_TOKENS
             # Other entries may be stale, and a NaN there would survive a weight of zero.
             is_key = (places < end_place) & (key_positions >= first_key)
@@ -113,6 +117,7 @@ def _merge_block_parts(
     parts,
     slots,
     positions,
+    first_keys,
     out,
     padding_slot,
     HEADS: tl.constexpr,
@@ -127,7 +132,8 @@ def _merge_block_parts(
     token = tl.program_id(0)
     row = token * HEADS + tl.program_id(1)
     position = tl.load(positions + token).to(tl.int32)
-    listed_count = _count_listed(tl.load(slots + token), position, padding_slot, BLOCK_TOKENS, BUDGET_BLOCKS)
+    first_key = tl.load(first_keys + token).to(tl.int32)
+    listed_count = _count_listed(tl.load(slots + token), position, first_key, padding_slot, BLOCK_TOKENS, BUDGET_BLOCKS)
     spans = tl.arange(0, PADDED_SPANS)
     is_span = spans * SPAN_TOKENS < listed_count
     dims = tl.arange(0, PADDED_DIM)
@@ -200,9 +206,7 @@ def attend(
             _merge_block_parts,
             (turn_tokens, heads),
             scratch,
-            slots[turn],
-            positions[turn],
-            out[turn],
+            *(by_token[turn] for by_token in (slots, positions, first_keys, out)),
             padding_slot,
             HEADS=heads,
             PADDED_SPANS=triton.next_power_of_2(span_count),

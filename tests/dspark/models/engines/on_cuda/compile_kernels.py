@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 import torch
 
-from dspark.drafters.in_round.repetition_kernel import add_bonus
+from dspark.drafters.blocks.on_device.repetition_kernel import add_bonus
 from dspark.models.config import DeltaNet, IndexerConfig, MoeConfig, NgramConfig
 from dspark.models.engines.on_cuda import trial
 from dspark.models.engines.on_cuda.kernels import (
@@ -108,7 +108,7 @@ def compile_sparse_attention():
         indexer = SimpleNamespace(config=config, rope=rope, query_norm=gain, key_norm=gain)
         pages = floats(2, 2, 2, 64, head_dim)
         queries = block_selection.store_keys(floats(8, index_heads + 1, index_dim), indexer, (pages, pages), addresses)
-        selected = block_selection.select(queries, config, pages, addresses, scratch)
+        selected = block_selection.select(queries, config, pages, addresses, tokens, scratch)
         sparse_attention.attend(floats(8, heads, head_dim), config, selected, pages, addresses, tokens, 0.1, scratch)
 
 
@@ -132,7 +132,7 @@ def compile_all():
         attention.attend(
             queries, pages, tables, tokens, (tokens, tokens), 0.1, parts if head_dim == 64 else None, plan, parts
         )
-    texts = integers(2, 64), floats(2, 4, dtype=torch.float32), integers(64)
+    texts = integers(2, 64), floats(2, 4, dtype=torch.float32), integers(64), 0
     add_bonus(floats(8, 64), integers(8, 4), integers(8, 4), tokens, 0, texts, 4096)
 
 

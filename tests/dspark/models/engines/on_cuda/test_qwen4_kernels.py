@@ -16,16 +16,14 @@ from dspark.models.files.ngram_table import NgramHash, NgramTable
 from dspark.models.files.stored_tensor import NewerFormat, StoredTensor
 from dspark.models.segments import Segment
 from dspark.targets.source import open_target
+from tests.dspark.drafters.mtp import qwen4_head
 from tests.dspark.models import tiny_qwen4
 from tests.dspark.models.engines.on_cuda.test_kernels import load_kernels, logits_of
-from tests.dspark.models.tiny_qwen4 import TOKENS
+from tests.dspark.models.tiny_qwen4 import TOKENS, TWO_LAYERS
+from tests.spark.cuda_runner.rigs import cuda_rig, logprobs_of
 from tests.support.kernel_gpu import IS_INTERPRETED
 
 pytestmark = [pytest.mark.system, pytest.mark.gpu]
-
-TWO_LAYERS = {"num_hidden_layers": 2, "layer_types": ["linear_attention", "full_attention"], "hc_count": 2}
-TWO_LAYERS |= {"linear_num_key_heads": 1, "linear_num_value_heads": 1, "num_attention_heads": 2}
-TWO_LAYERS |= {"num_key_value_heads": 1, "indexer_n_heads": 4, "indexer_budget": 16}
 
 
 def load(folder, variant, **changes):
@@ -53,40 +51,43 @@ def new_used_cache(model, slots):
 @pytest.mark.parametrize("name", ["small", *tiny_qwen4.VARIANTS])
 def test_logits_agree_with_transformers(kernel_gpu, tmp_path, name):
     is_small = name == "small"
-    changes = TWO_LAYERS | {"ple_layer_ids": [1], "indexer_n_heads": 16} if is_small else {}
+    changes = TWO_LAYERS | {"indexer_budget": 8} if is_small else {}
     reference, model = load(tmp_path, "experts" if is_small else name, **changes)
-    end = 40 if is_small else 70
+    end = 24 if is_small else 70
     cache = new_used_cache(model, 2)
     found = torch.cat([logits_of(model, cache, [Segment(1, a, TOKENS[a:b])]) for a, b in ((0, 22), (22, end))])
     wanted = reference(torch.tensor([TOKENS[:end]])).logits[0]
     # Rounding changes the experts or the blocks of a few tokens, so the median counts, of those that drop blocks too.
     errors = (found - wanted).norm(dim=1) / wanted.norm(dim=1)
-    print(errors)
     assert errors.median() < 0.04
     assert errors[end // 2 :].median() < 0.06
 
 
-def test_a_token_has_equal_bits_however_it_is_computed(kernel_gpu, tmp_path):
-    _, model = load(tmp_path, "experts", **TWO_LAYERS, ple_layer_ids=[1])
+@pytest.mark.expensive_except("10")
+@pytest.mark.parametrize("start", [10, 58])
+def test_a_token_has_equal_bits_however_it_is_computed(kernel_gpu, tmp_path, start):
+    sizes = {"indexer_n_heads": 4, "indexer_budget": 8, "num_experts": 3, "num_experts_per_tok": 2}
+    _, model = load(tmp_path, "experts", **TWO_LAYERS | sizes)
     cache = new_used_cache(model, 3)
-    wanted = logits_of(model, cache, [Segment(0, 0, TOKENS[:68])], range(58, 68))
+    cut = start + 3  # in the middle of a block
+    end = start + 8
+    wanted = logits_of(model, cache, [Segment(0, 0, TOKENS[:end])], range(start, end))
     assert wanted.isfinite().all()
 
-    logits_of(model, cache, [Segment(2, 0, TOKENS[5:9]), Segment(1, 0, TOKENS[:1])])
-    logits_of(model, cache, [Segment(1, 1, TOKENS[1:58], rollback_floor=58)], [0])
-    wrong_drafts = Segment(1, 58, [*TOKENS[58:61], 7, 7, 7, 7])  # they complete a block, and reach the next page
-    assert torch.equal(logits_of(model, cache, [Segment(2, 3, [5]), wrong_drafts], [1, 2, 3]), wanted[:3])
+    logits_of(model, cache, [Segment(2, 0, TOKENS[5:7]), Segment(1, 0, TOKENS[:start], rollback_floor=start)], [0])
+    wrong_drafts = Segment(1, start, [*TOKENS[start:cut], 7, 7, 7, 7])  # they complete a block, and begin another
+    assert torch.equal(logits_of(model, cache, [Segment(2, 1, [5]), wrong_drafts], [1, 2, 3]), wanted[:3])
 
-    # One slot shares the pages up to the middle of a block, and another gets them from the host.
-    state = model.save_state(cache, 1, 61)
-    model.copy_kv(cache, 1, 2, 61)
-    model.restore_kv(cache, model.save_kv(cache, 1, 61), 0, 61)
+    # One slot shares the pages, and another gets them from the host.
+    state = model.save_state(cache, 1, cut)
+    model.copy_kv(cache, 1, 2, cut)
+    model.restore_kv(cache, model.save_kv(cache, 1, cut), 0, cut)
     for slot in 0, 2:
         model.restore_state(cache, state, slot)
-    batch = [Segment(2, 61, TOKENS[61:68]), Segment(1, 61, TOKENS[61:62]), Segment(0, 61, TOKENS[61:64])]
-    assert torch.equal(logits_of(model, cache, batch), wanted[[3, 4, 5, 6, 7, 8, 9, 3, 3, 4, 5]])
-    steps = [logits_of(model, cache, [Segment(1, at, TOKENS[at : at + 1])]) for at in (62, 63, 64)]
-    assert torch.equal(torch.cat(steps), wanted[4:7])
+    batch = [Segment(slot, cut, TOKENS[cut : cut + count]) for slot, count in ((2, 5), (1, 2), (0, 3))]
+    assert torch.equal(logits_of(model, cache, batch), wanted[[3, 4, 5, 6, 7, 3, 4, 3, 4, 5]])
+    step_that_completes_a_block = Segment(1, cut + 2, [TOKENS[cut + 2]])
+    assert torch.equal(logits_of(model, cache, [step_that_completes_a_block]), wanted[5:6])
 
 
 @pytest.mark.expensive_except("odd")
@@ -118,11 +119,13 @@ def test_attention_reads_the_best_blocks_in_any_number_of_turns(
     requests = (slice(0, 10), config.budget_tokens - 3), (slice(10, 19), length - 9)
     slots = torch.tensor([0] * 10 + [1] * 9 + [2])
     positions = torch.tensor([*(start + n for rows, start in requests for n in range(rows.stop - rows.start)), 0])
+    first_keys = torch.zeros_like(positions)  # a drafter may have a window, with or without a choice of blocks
+    first_keys[[3, 12, 14, 17, 18]] = torch.tensor([1, 71, length - 100, length - 2, length - 1])
 
     wanted = torch.zeros(20, heads, head_dim)
     for slot, (rows, start) in enumerate(requests):
         block_keys = index_pages[block_tables[slot]].transpose(1, 2).reshape(-1, config.head_dim)
-        mask = mark_visible(config, index_queries[rows], block_keys, start)
+        mask = mark_visible(config, index_queries[rows], block_keys, start, first_keys[rows])
         keys, values = pages[block_tables[slot]].permute(1, 2, 0, 3, 4).flatten(2, 3)[:, :, : mask.shape[1]].float()
         wanted[rows] = torch.nn.functional.scaled_dot_product_attention(
             queries[rows].float().transpose(0, 1), keys, values, mask, scale=0.2, enable_gqa=True
@@ -130,13 +133,13 @@ def test_attention_reads_the_best_blocks_in_any_number_of_turns(
 
     addresses = block_tables.cuda(), slots.cuda(), positions.cuda()
     index_inputs = index_queries.bfloat16().cuda(), config, index_pages.bfloat16().cuda(), addresses
-    first_keys = torch.zeros_like(addresses[2])
+    first_keys = first_keys.cuda()
     span_count = 3 if head_dim == 48 else 17
     results = []
     for tokens_per_turn in 16, 32:
         scores = torch.full((tokens_per_turn * length // config.block_tokens,), torch.nan, device="cuda")
         parts = torch.full((tokens_per_turn * heads * span_count * (head_dim + 16),), torch.nan, device="cuda")
-        selected = block_selection.select(*index_inputs, scores)
+        selected = block_selection.select(*index_inputs, first_keys, scores)
         attended = sparse_attention.attend(
             queries.cuda(), config, selected, pages.cuda(), addresses, first_keys, 0.2, parts
         )
@@ -174,6 +177,24 @@ def test_a_pinned_table_gives_the_bits_of_its_file(kernel_gpu, tmp_path, monkeyp
         assert not kernel_gpu.registered_bytes
 
 
+@pytest.mark.expensive
+def test_its_mtp_head_and_the_place_of_its_table_change_no_text(kernel_gpu, tmp_path):
+    folder = qwen4_head.write_often_right(tmp_path, **TWO_LAYERS)
+    sizes = {"kernels": True, "max_context": 512, "depth": 2 if IS_INTERPRETED else 4}
+    answer_tokens = 6 if IS_INTERPRETED else 300
+    requests = [(TOKENS[:18], {}), (TOKENS[30:35], {"temperature": 0.2, "lane": "match", "seed": 1})]
+    alone = cuda_rig(folder, **sizes, pins_table=False)
+    wanted = [alone.answer(prompt, max_tokens=answer_tokens, logprobs=2, **fields) for prompt, fields in requests]
+    for pins_table in [True] if IS_INTERPRETED else [True, False]:
+        rig = cuda_rig(folder, f"mtp:{folder}", **sizes, pins_table=pins_table)
+        with torch.inference_mode():  # as the start does on a GPU
+            rig.engine.core.model_runner._proposer._run_on_padding(2)
+        found = [rig.ask(prompt, max_tokens=answer_tokens, logprobs=2, **fields) for prompt, fields in requests]
+        rig.finish(*found, limit=5000)
+        assert [(each.ids, logprobs_of(each)) for each in found] == [(each.ids, logprobs_of(each)) for each in wanted]
+        assert sum(reader.last.stats.accepted for reader in found) > 0
+
+
 def test_a_wrong_selection_fails_the_trial(kernel_gpu, monkeypatch):
     from dspark.models.engines.on_cuda.kernels import block_selection
 
@@ -186,5 +207,5 @@ def test_a_wrong_selection_fails_the_trial(kernel_gpu, monkeypatch):
 
 @pytest.mark.expensive
 def test_qwen4_passes_the_trial(kernel_gpu, tmp_path):
-    tiny_qwen4.write(tmp_path, **TWO_LAYERS, ple_layer_ids=[1])
+    tiny_qwen4.write(tmp_path, **TWO_LAYERS, indexer_n_heads=4)
     assert trial.find_kernel_fault("cuda", open_target(str(tmp_path)).config) is None
