@@ -78,14 +78,15 @@ def make_random_weights(shapes: Mapping[str, tuple[int, ...]], device: str) -> d
     return weights
 
 
-def time_dspark_drafter(device: str) -> DoctorOutcome:
-    """Time the rounds of a DSpark drafter on torch, in bf16."""
+def time_dspark_drafter(device: str, config: DrafterConfig | None = None, rounds: int | None = None) -> DoctorOutcome:
+    """Time the rounds of a DSpark drafter in bf16. The defaults are `DSPARK_QWEN3_4B` and `TIMED_ROUNDS`."""
     import torch
 
     from dspark.app.doctor.device_check import describe_graphs
     from dspark.drafters.blocks.on_torch.drafter import DrafterNetwork
+    from dspark.drafters.blocks.on_torch.fused_operators import choose_paged_operators
 
-    config = DSPARK_QWEN3_4B
+    config = config or DSPARK_QWEN3_4B
     shapes = {**drafter_shapes(config), EMBED: (config.vocab_size, config.hidden_size)}
     weight_bytes = 2 * sum(map(math.prod, shapes.values()))  # bf16
     needed_bytes = weight_bytes + _WORKSPACE_BYTES
@@ -94,10 +95,11 @@ def time_dspark_drafter(device: str) -> DoctorOutcome:
         raise CannotCheckError(f"it needs {needed_bytes / 2**30:.1f} GiB of free VRAM")
     weights = make_random_weights(shapes, device)
     load_settings = LoadSettings(device, "bf16", REQUESTS, _SLOT_TOKENS, stop_below=0.0)
-    network = DrafterNetwork(config, weights, max_positions=_SLOT_TOKENS)
+    operators = choose_paged_operators(config, device, torch.bfloat16)
+    network = DrafterNetwork(config, weights, paged_operators=operators, max_positions=_SLOT_TOKENS)
     drafter = blocks.build_drafter(network, config, draft_ids(config, None), load_settings)
     drafting = DraftedRounds(drafter, CheckpointSpec(Path(), config), load_settings)
-    table = _time_rounds(drafting, config.block_size, config.vocab_size)
+    table = _time_rounds(drafting, config.block_size, config.vocab_size, rounds or TIMED_ROUNDS)
     sizes = f"a DSpark drafter with {weight_bytes / 1e9:.2f} GB of weights"
     return DoctorOutcome(DoctorVerdict.PASSED, f"{sizes} drafts whole chains; {describe_graphs(drafting)}", table=table)
 
@@ -116,7 +118,7 @@ def time_llama_mtp_head(gpu: int) -> DoctorOutcome:
         head_name = mtp.head_location(str(target))
         spec = on_llama_cpp.read(head_name, outline.config)
         drafting = DraftedRounds(on_llama_cpp.load(Path(head_name), outline, load_settings), spec, load_settings)
-        table = _time_rounds(drafting, _MTP_DEPTH, spec.vocab_size)
+        table = _time_rounds(drafting, _MTP_DEPTH, spec.vocab_size, TIMED_ROUNDS)
     sizes = f"an MTP head of width {outline.config.hidden_size} with {spec.vocab_size:,} tokens"
     return DoctorOutcome(DoctorVerdict.PASSED, f"{sizes} drafts whole chains", table=table)
 
@@ -135,13 +137,14 @@ def write_qwen_with_head(folder: Path, sizes: Mapping[str, int] | None = None, v
     return file
 
 
-def _time_rounds(drafting: DraftedRounds, depth: int, vocab_size: int) -> list[list[str]]:
+def _time_rounds(drafting: DraftedRounds, depth: int, vocab_size: int, rounds: int) -> list[list[str]]:
     """Tabulate the median time of a round, after a warm-up round. Raises MismatchError for an incomplete chain."""
 
     def time_round_ms(request_count: int, policy: DraftPolicy) -> float:
+        commits = [drafting.prepare_commit(slot, _COMMITTED_TOKENS) for slot in range(request_count)]
         started_s = time.perf_counter()
-        for slot in range(request_count):
-            drafting.commit(slot, _COMMITTED_TOKENS)
+        for commit in commits:
+            commit()
         drafts = drafting.draft([(slot, depth, policy) for slot in range(request_count)])
         elapsed_s = time.perf_counter() - started_s
         for draft in drafts:
@@ -159,6 +162,6 @@ def _time_rounds(drafting: DraftedRounds, depth: int, vocab_size: int) -> list[l
         medians_ms = []
         for policy in (GREEDY, SPARSE):  # SPARSE samples from the likeliest tokens
             time_round_ms(request_count, policy)
-            medians_ms.append(median(time_round_ms(request_count, policy) for _ in range(TIMED_ROUNDS)))
+            medians_ms.append(median(time_round_ms(request_count, policy) for _ in range(rounds)))
         rows.append([str(request_count), *format_figures(*medians_ms)])
     return rows

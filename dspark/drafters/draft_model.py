@@ -51,7 +51,6 @@ from dspark.targets.token_table import TokenTable
 from dspark_proto import Compatibility
 
 if TYPE_CHECKING:
-    from dspark.models.engines.on_torch.target import TorchTarget
     from dspark.models.engines.packed.target import PackedTarget
 
 logger = logging.getLogger(__name__)
@@ -192,23 +191,22 @@ def load(location: Path, target: TargetOutline, loading: LoadSettings) -> Drafte
     translator = _translator(location, engine, draft_table, target, loading.turns)
     default_stop_below = TRANSLATED_STOP_BELOW if translator else STOP_BELOW
     stop_below = default_stop_below if loading.stop_below is None else loading.stop_below
-    model = _load_model(engine, loading)
     shared_vocab_size = min(description.vocab_size, target.config.vocab_size)
+    is_on_gpu = engine.name == "torch" and loading.device != "cpu"
+    # Ranks, working ahead, translation and saved states would each need the host at every pass.
+    if is_on_gpu and not (loading.group or loading.work_ahead or translator or description.saves_states):
+        from dspark.drafters.small_model.on_device import DeviceModelDrafter, load_decoder
+
+        if decoder := load_decoder(engine.source, loading, capacity):
+            return DeviceModelDrafter(decoder, shared_vocab_size, loading.slots, capacity, stop_below, MAX_DEPTH)
+    model = _load_model(engine, loading)
     # Whether the model keeps only sliding windows depends on the capacity, so take the loaded model's description.
     # On a rank, however, that describes only a shard of the vocabulary.
     description = replace(cast(Target, model).description, vocab_size=description.vocab_size)
-    is_on_gpu = engine.name == "torch" and loading.device != "cpu"
     if loading.group is not None:
         from dspark.drafters.small_model.sharded import ShardedModel  # a single rank starts sooner without it
 
         model = ShardedModel(loading.group, model, description.vocab_size)
-    elif is_on_gpu and not (loading.work_ahead or translator or description.saves_states):
-        # Working ahead, translation and saved states would each need the host at every pass.
-        from dspark.drafters.small_model.on_device import DeviceModelDrafter
-
-        return DeviceModelDrafter(
-            cast("TorchTarget", model), shared_vocab_size, loading.slots, capacity, stop_below, MAX_DEPTH
-        )
     eos_ids = (*description.eos_ids, *draft_table.eos_ids) if description.saves_states else None
     contexts = ModelContexts(
         model,

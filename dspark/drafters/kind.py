@@ -34,13 +34,18 @@ from dspark.targets.outline import TargetOutline
 from dspark_proto import Compatibility, Dtype, Lane
 
 if TYPE_CHECKING:
-    from dspark.drafters.round_buffers import RoundBuffers
+    import torch
+    from torch import Tensor
+
+    from dspark.drafters.proposer import Draw
     from dspark.parallel.group import RankGroup
 
 NEARLY_GREEDY_TEMPERATURE = 0.4
 """The draft temperature below which sampling mostly picks the likeliest token."""
 MATCH_SUPPORT = 64
 """The top-k from which drafts are sampled when only their ids, and no distributions, are sent to the verifier."""
+MAX_GPU_BATCH = 32
+"""The most requests of a worker's pass on a GPU. A larger batch is split, since products are compute-bound by then."""
 _EMBEDDING_TAP_IN_HELLO = FINAL_NORM - 1
 """The number of the embedding's tap in HELLO, where tap numbers cannot be negative. Peers only compare them."""
 
@@ -330,30 +335,33 @@ class CompiledDrafter(HostDrafter, Protocol):
         """Return the address of a `DraftSource` of native/rows.h for a started chain, valid until the next call."""
 
 
-class GpuRoundShape(NamedTuple):
-    """The static sizes of a round on a GPU.
+class GpuStepShape(NamedTuple):
+    """The static sizes of a *step*, which is the part of a worker's round on a GPU that one CUDA graph runs.
 
-    `batch` is the number of requests, including padding. `span` bounds the length of their contexts, and `width` bounds
-    the entries of a draft distribution.
+    `batch` is the number of requests, including padding. `depth` is the number of drafts that the step draws for each,
+    and `width` bounds the entries of a draft distribution.
     """
 
     batch: int
-    span: int
+    depth: int
     width: int
 
 
 @runtime_checkable
 class DeviceDrafter(DrafterSlots, Protocol):
-    """A drafter whose logits stay on a GPU, in `buffers`. `spans` lists the values that `stage` can return.
+    """A drafter that drives a `Proposer` on a GPU, where its logits stay.
 
-    `predict_first` and `predict_next` may be captured as CUDA graphs: they read only device memory, batch and span.
+    `propose` and `estimate_confidences` may be captured in a CUDA graph: they read only device memory and the shape.
     """
 
-    @property
-    def buffers(self) -> RoundBuffers: ...
-
-    @property
-    def spans(self) -> list[int]: ...
+    device: torch.device
+    slot_count: int
+    tap_width: int
+    max_depth: int
+    step_depths: Sequence[int]
+    """The depths that a step may have, in descending order. Enough steps to cover `max_depth` do not exceed it."""
+    uses_kernels: bool
+    """Whether Triton's kernels have passed a trial on its GPU."""
 
     @property
     def eager_reason(self) -> str | None:
@@ -362,20 +370,19 @@ class DeviceDrafter(DrafterSlots, Protocol):
     def ready(self, chains: Sequence[DraftChain]) -> list[bool]:
         """Start a round for these requests, and return which of them can get drafts."""
 
-    def stage(self, chains: Sequence[DraftChain], batch: int) -> int:
-        """Write the drafter's inputs for these chains into `buffers`, padded to `batch` requests. Return the span."""
+    def stage(self, chains: Sequence[DraftChain], batch: int) -> None:
+        """Start to upload the drafter's inputs for these chains, padded to `batch` requests."""
 
-    def stage_dummy_inputs(self, shape: GpuRoundShape, random: np.random.Generator) -> None:
-        """Stage dummy requests for warm-up and graph capture. This is called before any slot is open."""
+    def propose(self, shape: GpuStepShape, drawn_count: Tensor, draw: Draw) -> None:
+        """Draw the next drafts of the staged chains, which have `drawn_count` [1] from earlier steps."""
 
-    def upload(self, batch: int) -> None:
-        """Start copying the staged inputs of `batch` requests to the GPU."""
+    def estimate_confidences(
+        self, indices: slice, logits: Tensor, forced_tokens: Tensor, are_nearly_greedy: Tensor
+    ) -> Tensor:
+        """Return the log-odds [drafts, batch] that the drafts at these indices of a step are accepted, or +inf.
 
-    def predict_first(self, shape: GpuRoundShape) -> None:
-        """Compute the outputs after the anchors."""
-
-    def predict_next(self, shape: GpuRoundShape) -> None:
-        """Compute the outputs after the tokens that were just drawn."""
+        It is called within `draw`, with their `logits` [drafts, batch, draft vocabulary] and forced tokens.
+        """
 
     def record_drafts(self, chain: DraftChain, drafts: Sequence[int]) -> int:
         """Record the tokens that the GPU drew, and return how many of them are valid.

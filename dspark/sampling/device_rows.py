@@ -11,6 +11,8 @@ Invariants:
 - Invalid logits, such as NaN, give valid places and meaningless counts. The caller checks with ``are_valid_rows``.
 """
 
+from typing import NamedTuple
+
 import torch
 from torch import Tensor
 from torch.nn import functional as F
@@ -18,9 +20,24 @@ from torch.nn import functional as F
 from dspark.sampling.exponential import EXPONENT_SHIFT, LOWEST, reduce_range
 from dspark.sampling.row import MASS
 
-_LEAF = 128
-_LANES = 8
-"""The order of numpy's sum, which halves an array down to `_LEAF` values and adds those in `_LANES` partial sums."""
+LEAF = 128
+LANES = 8
+"""The order of numpy's sum, which halves an array down to `LEAF` values and adds those in `LANES` partial sums."""
+
+
+class DrawnRows(NamedTuple):
+    """The results of `top_k_rows`, of `draw`, and of `are_valid_rows`. The last may be integers."""
+
+    places: Tensor
+    counts: Tensor
+    drawn_places: Tensor
+    is_valid: Tensor
+
+
+def draw_top_k(logits: Tensor, temperatures: Tensor, entries: Tensor, words: Tensor, width: int) -> DrawnRows:
+    """Compute each row's top-k draft distribution, and sample it with the row's random word."""
+    places, counts = top_k_rows(logits, temperatures, entries, width)
+    return DrawnRows(places, counts, draw(places, counts, words), are_valid_rows(logits))
 
 
 def are_valid_rows(logits: Tensor) -> Tensor:
@@ -85,11 +102,11 @@ def _ordered_sum(weights: Tensor, lengths: Tensor) -> Tensor:
     starts = torch.zeros_like(lengths)[:, None]
     lengths = lengths[:, None]
     max_length = weights.shape[1]
-    while max_length > _LEAF:
-        left_lengths = torch.where(lengths > _LEAF, lengths // (2 * _LANES) * _LANES, lengths)
+    while max_length > LEAF:
+        left_lengths = torch.where(lengths > LEAF, lengths // (2 * LANES) * LANES, lengths)
         starts = torch.stack([starts, starts + left_lengths], dim=2).flatten(1)
         lengths = torch.stack([left_lengths, lengths - left_lengths], dim=2).flatten(1)
-        max_length = max_length // 2 + _LANES
+        max_length = max_length // 2 + LANES
     padded = F.pad(weights, (0, 1))
 
     def gather_runs(run_starts: Tensor, run_lengths: Tensor, max_run_length: int) -> Tensor:
@@ -97,14 +114,14 @@ def _ordered_sum(weights: Tensor, lengths: Tensor) -> Tensor:
         places = torch.where(steps < run_lengths[..., None], run_starts[..., None] + steps, weights.shape[1])
         return padded.gather(1, places.flatten(1)).view_as(places)
 
-    # Within a leaf, numpy adds whole groups of `_LANES` values lane by lane, then the lanes, and then the leftover.
-    leftover_lengths = lengths % _LANES
-    groups = min(_LEAF, weights.shape[1] + _LANES - 1) // _LANES
+    # Within a leaf, numpy adds whole groups of `LANES` values lane by lane, then the lanes, and then the leftover.
+    leftover_lengths = lengths % LANES
+    groups = min(LEAF, weights.shape[1] + LANES - 1) // LANES
     lane_lengths = lengths - leftover_lengths
-    grouped = gather_runs(starts, lane_lengths, groups * _LANES).view(*starts.shape, groups, _LANES)
+    grouped = gather_runs(starts, lane_lengths, groups * LANES).view(*starts.shape, groups, LANES)
     first_group, *later_groups = grouped.unbind(2)
     leaf_sums = _halving_sum(sum(later_groups, first_group))[..., 0]
-    leftovers = gather_runs(starts + lane_lengths, leftover_lengths, _LANES - 1).unbind(2)
+    leftovers = gather_runs(starts + lane_lengths, leftover_lengths, LANES - 1).unbind(2)
     return _halving_sum(sum(leftovers, leaf_sums))
 
 

@@ -26,19 +26,19 @@ from dspark.sampling.row import Float64s
 # exp(-708) is about 2**-1021.4: every result is zero or a normal number.
 LOWEST = -708.0
 
-_LOG2_E = float.fromhex("0x1.71547652b82fep+0")
+LOG2_E = float.fromhex("0x1.71547652b82fep+0")
 # ln 2 in two parts. The product of the high part with an integer below 2**11 is exact.
-_LN2_HIGH = float.fromhex("0x1.62e42feep-1")
-_LN2_LOW = float.fromhex("0x1.a39ef35793c76p-33")
+LN2_HIGH = float.fromhex("0x1.62e42feep-1")
+LN2_LOW = float.fromhex("0x1.a39ef35793c76p-33")
 # Adding this to a number below 2**51 rounds that number to an integer, which is then in the lowest bits of the sum.
-_ROUNDING_OFFSET = 1.5 * 2.0**52
+ROUNDING_OFFSET = 1.5 * 2.0**52
 EXPONENT_SHIFT = 52  # the lowest bit of an FP64's exponent
 
 # The number of values that numpy processes at once, so that some twenty temporary arrays stay in the L2 cache.
 _CHUNK_LENGTH = 4096
 
 # The Taylor coefficients of the powers 2 to 13, in pairs of an even power and the next odd power.
-_TAYLOR_PAIRS = [(1.0 / factorial(power), 1.0 / factorial(power + 1)) for power in (2, 4, 6, 8, 10, 12)]
+TAYLOR_PAIRS = [(1.0 / factorial(power), 1.0 / factorial(power + 1)) for power in (2, 4, 6, 8, 10, 12)]
 
 
 def exponentiate(values: Float64s) -> None:
@@ -64,12 +64,12 @@ def reduce_range(x: Any) -> tuple[Any, Any]:
     ``x`` is an FP64 array of numpy or torch, with values in [``LOWEST``, 0].
     Return exp(r), and a float whose lowest bits are n. The caller adds those to the exponent of exp(r).
     """
-    shifted = x * _LOG2_E + _ROUNDING_OFFSET
-    n = shifted - _ROUNDING_OFFSET
-    r = (x - n * _LN2_HIGH) - n * _LN2_LOW
+    shifted = x * LOG2_E + ROUNDING_OFFSET
+    n = shifted - ROUNDING_OFFSET
+    r = (x - n * LN2_HIGH) - n * LN2_LOW
     # Estrin's scheme. `terms_k` holds the terms of the powers k and k + 1, divided by r**k.
     r2 = r * r
     r4 = r2 * r2
-    terms_2, terms_4, terms_6, terms_8, terms_10, terms_12 = (even + r * odd for even, odd in _TAYLOR_PAIRS)
+    terms_2, terms_4, terms_6, terms_8, terms_10, terms_12 = (even + r * odd for even, odd in TAYLOR_PAIRS)
     high_terms = (terms_6 + r2 * terms_8) + r4 * (terms_10 + r2 * terms_12)
     return 1.0 + (r + r2 * ((terms_2 + r2 * terms_4) + r4 * high_terms)), shifted

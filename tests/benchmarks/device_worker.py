@@ -35,11 +35,12 @@ def figures(folder: Path) -> Iterator[Figure]:
             rounds.open(slot, 20 + 5 * slot)
         assert isinstance(rounds.sampler, DeviceSampler)
         with rounds.sampler.graphs.mode("eager"):
+            _round(gpu, rounds, REQUESTS)  # so that no upload of a prompt is still running
             one = _round(gpu, rounds, 1)
             many = _round(gpu, rounds, REQUESTS)
         in_graphs = _round(gpu, rounds, REQUESTS)
     yield Figure("worker, 5 layers, without graphs: launches for one request", one.launches, 237)
     yield Figure("worker: launches for 16 requests", many.launches, 2097)
     yield Figure("worker: launches for 16 requests over those for one", many.launches / one.launches, 2097 / 237, 1.2)
-    yield Figure("worker, as served in CUDA graphs: launches for 16 requests", in_graphs.launches, 2097, 2 * DEPTH)
-    yield Figure("worker: blocking copies for 16 requests", in_graphs.blocking, 338, 4)
+    yield Figure("worker, as served in CUDA graphs: launches for 16 requests", in_graphs.launches, 2097, 10)
+    yield Figure("worker: blocking copies for 16 requests", in_graphs.blocking, 338, 1)

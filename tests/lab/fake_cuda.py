@@ -33,6 +33,7 @@ from torch import Tensor
 from torch.overrides import TorchFunctionMode
 from torch.utils._python_dispatch import TorchDispatchMode  # where torch's manual, "Extending torch", has it
 
+from dspark.drafters import gpu_operators
 from dspark.models.engines.on_cuda import trial
 from dspark.models.engines.on_cuda.paged_attention import PagedOperators
 from dspark.process.children import link
@@ -160,7 +161,10 @@ class FakeCuda:
         # In a CUDA build of torch, its optimisers would look for the real card's stream.
         self._exits.enter_context(mock.patch.object(torch.accelerator, "current_accelerator", return_value=None))
         if not os.environ.get("TRITON_INTERPRET"):
-            self._exits.enter_context(mock.patch.object(trial, "choose_operators", return_value=CapturedReference()))
+            for module in trial, gpu_operators:
+                self._exits.enter_context(
+                    mock.patch.object(module, "choose_operators", return_value=CapturedReference())
+                )
         self._exits.enter_context(_Calls(self))
         return self
 

@@ -9,15 +9,16 @@ import pytest
 import torch
 
 from dspark.app.doctor.drafted_rounds import GREEDY, POLICIES, SPARSE, DraftedRounds, distance
+from dspark.drafters import gpu_operators
 from dspark.drafters.answers.memory import START, AnswerMemory
 from dspark.drafters.answers.recall import AnswerRecall
 from dspark.drafters.blocks import dspark_checkpoint
 from dspark.drafters.blocks import loading as blocks
-from dspark.drafters.blocks.on_device import block_drafter, block_steps
+from dspark.drafters.blocks.on_device import block_rounds
 from dspark.drafters.blocks.on_torch.drafter import DrafterNetwork
+from dspark.drafters.gpu_operators import choose_operators
 from dspark.drafters.kind import DeviceDrafter, LoadSettings
 from dspark.drafters.register import kind_of
-from dspark.drafters.small_model import on_device as model_drafter
 from dspark.models.engines.on_torch.graphs import StepGraphs
 from dspark.models.shapes import EMBED
 from dspark.random_models.tiny_pair import draft_ids, drafter_config, drafter_weights, write_noisy_copy
@@ -27,7 +28,7 @@ from dspark_workers.chain import WorkerProposal
 from dspark_workers.device_chain import DeviceSampler
 from dspark_workers.samplers import sampler_for
 from tests.dspark.parallel.threads import groups_of, on_all
-from tests.lab.fake_cuda import FakeCuda
+from tests.lab.fake_cuda import CapturedReference, FakeCuda
 from tests.support.failing_cuda import out_of_memory
 
 pytestmark = pytest.mark.system
@@ -57,15 +58,16 @@ def eager(monkeypatch):
     monkeypatch.setattr(DeviceSampler, "_capture", lambda _: "this test wants none")
 
 
-def loaded(where, target, device, slots=5, length=64, **options):
-    kind, loading = kind_of(str(where)), LoadSettings(device, "fp32", slots, length, **options)
+def loaded(where, target, device, slots=5, length=64, dtype="fp32", **options):
+    kind, loading = kind_of(str(where)), LoadSettings(device, dtype, slots, length, **options)
     return DraftedRounds(kind.load(where, target, loading), kind.read(str(where), target.config), loading)
 
 
 def random_network(target, device, slots=5, length=64, tokens=(3, 4, 5), **changes):
     config = drafter_config(target.config, **changes)
     weights = drafter_weights(config) | {EMBED: torch.randn(288, 64, generator=torch.Generator().manual_seed(0))}
-    network = DrafterNetwork(config, {name: weight.to(device) for name, weight in weights.items()})
+    weights = {name: weight.to(device) for name, weight in weights.items()}
+    network = DrafterNetwork(config, weights, paged_operators=None if device == "cpu" else CapturedReference())
     loading = LoadSettings(device, "fp32", slots, length)
     drafter = blocks.build_drafter(network, config, draft_ids(config).int().numpy(), loading)
     return DraftedRounds(drafter, config, loading, tokens)
@@ -77,13 +79,10 @@ def assert_same(on_device, on_host):
 
 @pytest.mark.expensive_except("dspark")
 @pytest.mark.parametrize("kind", ["dspark", "draft_model"])
-def test_graphs_of_every_size_draft_what_the_host_drafts(kind, tiny_pair, target, sibling, gpu, monkeypatch):
-    monkeypatch.setattr(block_drafter, "SHORTEST_SPAN", 32)
-    monkeypatch.setattr(model_drafter, "SHORTEST_SPAN", 64)
+def test_graphs_of_every_size_draft_what_the_host_drafts(kind, tiny_pair, target, sibling, gpu):
     where = tiny_pair.drafter if kind == "dspark" else sibling
     rounds = loaded(where, target, "cuda", slots=7, length=90, stop_below=0.0)
     assert rounds.sampler.eager_reason is None
-    assert len(rounds.drafter.spans) > 1
     pinned, proposals = gpu.counts.pinned_allocations, rounds.draft_random_batches(4, 10)
     assert_same(proposals, loaded(where, target, "cpu", slots=7, length=90, stop_below=0.0).draft_random_batches(4, 10))
     assert kind != "dspark" or gpu.counts.pinned_allocations == pinned
@@ -100,7 +99,7 @@ def test_graphs_of_every_size_draft_what_the_host_drafts(kind, tiny_pair, target
     ids=str,
 )
 def test_every_form_of_the_network(changes, target, gpu, eager, monkeypatch):
-    monkeypatch.setattr(block_steps, "MIN_UPLOAD_TOKENS", 1)  # so that prompts take several uploads
+    monkeypatch.setattr(block_rounds, "MIN_UPLOAD_TOKENS", 1)  # so that prompts take several uploads
     assert_same(*(random_network(target, device, **changes).draft_random_batches(4, 4) for device in ("cuda", "cpu")))
 
 
@@ -133,7 +132,7 @@ def test_sixteen_requests_cost_the_launches_of_one_and_one_wait(kind, policy, ti
         counts.append(gpu.reset())
     _, one, many = counts
     assert many.launches <= 1.2 * one.launches
-    assert (many.uploads, many.downloads, many.blocking, many.pinned_allocations) == (1, 1, 1, 0)
+    assert (many.downloads, many.blocking, many.pinned_allocations) == (1, 1, 0)
 
 
 @pytest.mark.expensive
@@ -166,14 +165,15 @@ def test_remembered_answers_are_mixed_in_as_on_the_host(kind, tiny_pair, target,
     assert made[0][0].tokens == text[:4] != made[2][0].tokens
 
 
-def test_in_graphs_a_round_is_two_launches_a_position(target, gpu, caplog):
+def test_in_graphs_a_block_drafters_round_is_one_launch(target, gpu, caplog):
     with caplog.at_level(logging.INFO):
         rounds = random_network(target, "cuda", slots=1, markov_head="rnn")
     assert "CUDA graphs, checked in" in caplog.text
     rounds.open(0, 9)
+    gpu.wait()  # the mock's uploads end only at a wait
     gpu.reset()
     [draft] = rounds.draft([(0, 4, SPARSE)])
-    assert (gpu.counts.launches, gpu.counts.blocking) == (8, 1)
+    assert (gpu.counts.launches, gpu.counts.blocking) == (1, 1)
     on_host = random_network(target, "cpu", slots=1, markov_head="rnn")
     on_host.open(0, 9)
     assert_same([draft.proposal], [on_host.draft([(0, 4, SPARSE)])[0].proposal])
@@ -320,9 +320,10 @@ def test_a_draft_model_goes_on_from_its_own_accepted_drafts_without_a_further_pa
         rounds, proposals = loaded(sibling, target, device, slots=1, stop_below=0.0), []
         rounds.open(0, 5)
         for accepted in (4, 0, 2, 4):
+            gpu.wait()
             gpu.reset()
             [draft] = rounds.draft([(0, 4, SPARSE)])
-            assert gpu.counts.uploads == (device == "cuda")
+            assert gpu.counts.blocking == (device == "cuda")
             end, kept = rounds.slots.context_end(0), draft.chain.tokens[: 1 + accepted]
             rounds.slots.extend(0, end, np.empty((len(kept), 0), np.uint16))
             rounds.slots.add_tokens(0, end, kept)
@@ -336,6 +337,41 @@ def test_a_model_with_another_tokenizer_drafts_on_a_gpu_what_it_drafts_on_the_ho
     on_device, on_host = (loaded(stranger_pair.drafter, target, device, slots=3) for device in ("cuda", "cpu"))
     assert gpu.memory > 0
     assert_same(on_device.draft_random_batches(3, 4), on_host.draft_random_batches(3, 4))
+
+
+@pytest.mark.parametrize("kind", ["dspark", "draft_model"])
+@pytest.mark.parametrize("obstacle", ["bf16 only", "Ampere"])
+def test_fp32_and_an_old_gpu_draft_on_plain_torch(kind, obstacle, tiny_pair, target, sibling, gpu, monkeypatch, caplog):
+    monkeypatch.setattr(gpu_operators, "choose_operators", choose_operators)
+    monkeypatch.setattr(torch.cuda, "get_device_capability", lambda device: (7, 5))
+    where = tiny_pair.drafter if kind == "dspark" else sibling
+    dtype = "fp32" if obstacle == "bf16 only" else "bf16"
+    proposals = loaded(where, target, "cuda", slots=2, dtype=dtype, stop_below=0.0).draft_random_batches(4, 3)
+    assert any("on plain torch" in line and obstacle in line for line in caplog.messages)
+    if dtype == "fp32":
+        assert_same(proposals, loaded(where, target, "cpu", slots=2, stop_below=0.0).draft_random_batches(4, 3))
+
+
+def test_a_sliding_window_keeps_its_own_pages_alone(target, gpu, eager):
+    made = []
+    for device in ("cpu", "cuda"):
+        rounds = random_network(target, device, slots=2, length=500, windows=(70, 9), max_context=512)
+        made.append(rounds.draft_random_batches(4, 8))
+    assert_same(*made)
+    assert rounds.drafter._rounds._cache.block_tables[0].unique().numel() == 3 < rounds.slots.context_end(0) // 64
+
+
+def test_a_draft_model_needs_at_most_ten_launches_at_any_depth(target, sibling, gpu):
+    on_device, on_host = (loaded(sibling, target, device, slots=1, stop_below=0.0) for device in ("cuda", "cpu"))
+    for depth in (15, 16):
+        proposals = []
+        for rounds in on_host, on_device:
+            rounds.open(0, 1)
+            gpu.wait()
+            gpu.reset()
+            proposals.append([rounds.draft([(0, depth, SPARSE)])[0].proposal])
+        assert (gpu.counts.launches, gpu.counts.blocking) == (8, 1)
+        assert_same(*proposals)
 
 
 def test_who_insists_on_working_ahead_gets_the_hosts_sampler(target, sibling, gpu):

@@ -9,15 +9,16 @@ the draft vocabulary is left out. A draft's *confidence* is the estimated probab
 token is one that the drafter has named itself, without logits, and is not changed.
 """
 
+import math
 from collections.abc import Sequence
 
 import numpy as np
 import torch
-from numpy.typing import NDArray
 from torch import Tensor
 
 from dspark.drafters.answers.recall import MAX_CANDIDATES, MAX_CONFIDENCE_LOGIT, AnswerRecall
-from dspark.drafters.round_buffers import RoundBuffers
+from dspark.drafters.kind import DeviceDrafter
+from dspark.models.engines.on_cuda.mirror import MirroredTable
 from dspark_workers.chain import ProposalBuilder
 
 PATH_TOKEN, LOGIT_INDICES, BOOSTS, MASSES = range(4)
@@ -30,23 +31,21 @@ PATH_TOKEN, LOGIT_INDICES, BOOSTS, MASSES = range(4)
 class DeviceRecall:
     """Mixes remembered answers into the draft logits on the device.
 
-    `begin`, `mix` and `update_on_path` may run in CUDA graphs. `draft_ids` maps each logit to the target's token id.
+    `mix` and `update_on_path` may run in CUDA graphs. Their `index` [1] is that of the draft within its round.
     """
 
-    def __init__(self, recall: AnswerRecall, buffers: RoundBuffers, draft_ids: NDArray[np.int32]) -> None:
+    def __init__(self, recall: AnswerRecall, drafter: DeviceDrafter, max_batch: int) -> None:
         self._recall = recall
-        self._buffers = buffers
-        self._ids = draft_ids
-        max_batch = buffers.batches[-1]
-        self._pinned_tables = torch.zeros(max_batch, buffers.depth, 4, MAX_CANDIDATES, pin_memory=True)
-        self._host_tables = self._pinned_tables.numpy()
-        self._tables = torch.zeros_like(self._pinned_tables, device=buffers.device)
-        self._on_path = torch.ones(max_batch, dtype=torch.bool, device=buffers.device)
+        self._ids = drafter.draft_ids
+        self._shape = max_batch, drafter.max_depth, 4, MAX_CANDIDATES
+        self._tables = MirroredTable(max_batch, math.prod(self._shape[1:]), drafter.device, torch.float32)
+        self._on_path = torch.ones(max_batch, dtype=torch.bool, device=drafter.device)
 
     def stage(self, drafts: Sequence[ProposalBuilder], batch: int) -> None:
-        """Look up each request's path, and write its tables into pinned memory."""
-        self._host_tables[:batch] = 0
-        for tables, draft in zip(self._host_tables, drafts, strict=False):
+        """Look up each request's path, and start a round on it."""
+        host_tables = self._tables.edit().reshape(self._shape)
+        host_tables[:batch] = 0
+        for tables, draft in zip(host_tables, drafts, strict=False):
             if draft.answer is None:
                 continue
             path = self._recall.path(
@@ -59,25 +58,23 @@ class DeviceRecall:
             path_tables[:, LOGIT_INDICES] = indices
             path_tables[:, BOOSTS] = path["boosts"] * in_vocab_mask
             path_tables[:, MASSES] = path["masses"] * in_vocab_mask
+        self._begin_round(batch)
 
     def stage_dummy_inputs(self, batch: int, random: np.random.Generator) -> None:
-        self._host_tables[:batch] = random.random(self._host_tables[:batch].shape)
-        indices = self._host_tables[:batch, :, LOGIT_INDICES]
+        host_tables = self._tables.edit().reshape(self._shape)[:batch]
+        host_tables[:] = random.random(host_tables.shape)
+        indices = host_tables[:, :, LOGIT_INDICES]
         indices[:] = random.integers(0, len(self._ids), indices.shape)
+        self._begin_round(batch)
 
-    def upload(self, batch: int) -> None:
-        self._tables[:batch].copy_(self._pinned_tables[:batch], non_blocking=True)
-
-    def begin(self) -> None:
-        """Start a round, with every request on its remembered path."""
+    def _begin_round(self, batch: int) -> None:
+        self._tables.upload(batch)
         self._on_path.fill_(True)
 
-    def mix(self, batch: int) -> None:
-        """Apply the current position's tables to the logits and the confidences, in place."""
-        logits = self._buffers.logits[:batch]
-        confidence_logits = self._buffers.confidence_logits[:batch]
-        table = self._current_tables(batch)
-        applies = self._on_path[:batch] & (self._buffers.forced_tokens[:batch] < 0)
+    def mix(self, index: Tensor, logits: Tensor, confidence_logits: Tensor, forced_tokens: Tensor) -> None:
+        """Apply a draft's tables to its logits and confidences, in place."""
+        table = self._find_tables(index, len(logits))
+        applies = self._on_path[: len(logits)] & (forced_tokens < 0)
         candidate_mask = (table[:, MASSES] > 0) & applies[:, None]
         indices = table[:, LOGIT_INDICES].long()
         has_confidence = confidence_logits != torch.inf  # infinity means that the drafter gives no estimate
@@ -100,10 +97,10 @@ class DeviceRecall:
         )
         confidence_logits.copy_(log_odds.where(has_confidence & candidate_mask.any(1), confidence_logits))
 
-    def update_on_path(self, tokens: Tensor) -> None:
+    def update_on_path(self, index: Tensor, tokens: Tensor) -> None:
         """Record which requests are still on their remembered path after drawing `tokens`."""
-        path_tokens = self._current_tables(len(tokens))[:, PATH_TOKEN, 0].long()
-        self._on_path[: len(tokens)].logical_and_(tokens == path_tokens)
+        on_path = self._on_path[: len(tokens)]
+        on_path.copy_(on_path & (tokens == self._find_tables(index, len(tokens))[:, PATH_TOKEN, 0].long()))
 
-    def _current_tables(self, batch: int) -> Tensor:
-        return self._tables[:batch].index_select(1, self._buffers.position)[:, 0]
+    def _find_tables(self, index: Tensor, batch: int) -> Tensor:
+        return self._tables.on_device.view(self._shape)[:batch].index_select(1, index)[:, 0]

@@ -6,7 +6,7 @@ A *slot* holds one request, its *anchor* is its last committed token, and the *d
 A `DraftPolicy` has a temperature, the number of entries in a draft distribution (0 for all), and an acceptance mode.
 """
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 import numpy as np
 
@@ -55,13 +55,22 @@ class DraftedRounds:
 
     def commit(self, slot: int, count: int) -> None:
         """Add `count` tokens to a request's context, beginning with its anchor, and choose the next anchor."""
+        self.prepare_commit(slot, count)()
+
+    def prepare_commit(self, slot: int, count: int) -> Callable[[], None]:
+        """Make up the inputs of a `commit`, which takes longer than a GPU's round. The result carries it out."""
         first_position = self.slots.context_end(slot)
         tokens = self._random.choice(self._tokens, count).tolist()
         # The upper half of a float32 is its bf16.
         taps = self._random.standard_normal((count, self._tap_width), np.float32).view(np.uint16)[:, 1::2]
-        self.slots.extend(slot, first_position, np.ascontiguousarray(taps))
-        self.slots.add_tokens(slot, first_position, [self._anchors[slot], *tokens[:-1]])
-        self._anchors[slot] = tokens[-1]
+        taps = np.ascontiguousarray(taps)
+
+        def commit() -> None:
+            self.slots.extend(slot, first_position, taps)
+            self.slots.add_tokens(slot, first_position, [self._anchors[slot], *tokens[:-1]])
+            self._anchors[slot] = tokens[-1]
+
+        return commit
 
     def draft(self, requests: Sequence[tuple[int, int, DraftPolicy]]) -> list[ProposalBuilder]:
         """Draft one round for these requests, each of which is a slot, a depth and a policy."""

@@ -44,9 +44,11 @@ def load_drafter(
         with add_path_to_errors(checkpoint.directory):
             return PackedDrafter(config, stored, max_positions=max_positions, share=share)
     from dspark.drafters.blocks.on_torch.drafter import DrafterNetwork
+    from dspark.drafters.blocks.on_torch.fused_operators import choose_paged_operators
     from dspark.models.engines.on_torch.loading import DTYPES, load_tensors
 
     if share is not None:
         config = share.sizes(config)
+    operators = None if device == "cpu" else choose_paged_operators(config, device, DTYPES[dtype])
     weights = load_tensors(stored, device, DTYPES[dtype], share)
-    return DrafterNetwork(config, weights, max_positions=max_positions, share=share)
+    return DrafterNetwork(config, weights, paged_operators=operators, max_positions=max_positions, share=share)

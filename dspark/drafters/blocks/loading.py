@@ -16,7 +16,6 @@ from dspark.drafters.blocks import phrases
 from dspark.drafters.blocks.block_sizes import BlockSizes
 from dspark.drafters.blocks.compiled import CompiledBlockDrafter
 from dspark.drafters.blocks.drafter import BlockDrafter
-from dspark.drafters.blocks.history import MAX_NGRAM
 from dspark.drafters.blocks.network import BlockNetwork
 from dspark.drafters.blocks.packed_drafter import PackedDrafter
 from dspark.drafters.blocks.sharded import ShardedNetwork
@@ -24,8 +23,8 @@ from dspark.drafters.kind import Drafter, LoadSettings
 from dspark.models.files.weight_files import PHRASES
 
 if TYPE_CHECKING:
-    from dspark.drafters.blocks.on_device.block_steps import BlockSteps
-    from dspark.drafters.blocks.on_device.sharded_steps import ShardedSteps
+    from dspark.drafters.blocks.on_device.block_rounds import BlockRounds
+    from dspark.drafters.blocks.on_device.sharded_rounds import ShardedRounds
 
 logger = logging.getLogger(__name__)
 
@@ -47,8 +46,8 @@ def build_drafter(
     if loading.device != "cpu":
         from dspark.drafters.blocks.on_device.block_drafter import DeviceBlockDrafter
 
-        steps = _build_device_steps(network, unsharded_sizes, draft_ids, loading)
-        return DeviceBlockDrafter(steps, draft_ids, loading.max_context)
+        rounds = _build_device_rounds(network, unsharded_sizes, draft_ids, loading)
+        return DeviceBlockDrafter(rounds, draft_ids, loading)
     if loading.group is not None:
         network = ShardedNetwork(loading.group, network, unsharded_sizes)
     if phrase_index is not None and isinstance(network, PackedDrafter) and network.native_heads is not None:
@@ -69,7 +68,7 @@ def follow(
     """Compute for the leader until it stops. Raises GroupBrokenError."""
     assert loading.group is not None
     if loading.device != "cpu":
-        cast("ShardedSteps", _build_device_steps(network, unsharded_sizes, draft_ids, loading)).follow()
+        cast("ShardedRounds", _build_device_rounds(network, unsharded_sizes, draft_ids, loading)).follow()
     else:
         ShardedNetwork(loading.group, network, unsharded_sizes).follow()
 
@@ -89,15 +88,13 @@ def _load_phrases(
     return None
 
 
-def _build_device_steps(
+def _build_device_rounds(
     network: BlockNetwork, unsharded_sizes: BlockSizes, draft_ids: NDArray[np.int32], loading: LoadSettings
-) -> BlockSteps:
+) -> BlockRounds:
     """Build the GPU side of the drafter. The imports are local so that a worker on a CPU does not load torch."""
-    from dspark.drafters.blocks.on_device.block_steps import MAX_SEARCHED_TOKENS, BlockSteps
-    from dspark.drafters.blocks.on_device.sharded_steps import ShardedSteps
+    from dspark.drafters.blocks.on_device.block_rounds import BlockRounds
+    from dspark.drafters.blocks.on_device.sharded_rounds import ShardedRounds
     from dspark.drafters.blocks.on_torch.block_network import TorchBlockNetwork
 
     assert isinstance(network, TorchBlockNetwork)
-    searched_tokens = min(MAX_SEARCHED_TOKENS, loading.max_context + MAX_NGRAM) if loading.favour_repetition else 0
-    arguments = network, unsharded_sizes, draft_ids, loading.slots, loading.max_context, searched_tokens
-    return ShardedSteps(loading.group, *arguments) if loading.group else BlockSteps(*arguments)
+    return (ShardedRounds if loading.group else BlockRounds)(network, unsharded_sizes, draft_ids, loading)

@@ -74,6 +74,7 @@ class V4Network(TorchBlockNetwork[Tensor]):
         self._tap_projection = weights.matrix("mtp.0.main_proj.weight")
         self._main_norm = weights.floats("mtp.0.main_norm.weight")
         steps = small_steps(c, self.device)
+        self.uses_kernels = steps.uses_kernels
         self._stages = [
             V4Stage(c, weights, f"mtp.{number}.", local_experts, self._all_reduce, steps) for number in range(c.stages)
         ]

@@ -48,13 +48,14 @@ class SmallSteps(NamedTuple):
 
     coefficients: Callable[[Tensor], Tensor]
     rounded: Callable[[Tensor], Tensor]
+    uses_kernels: bool
 
 
 def small_steps(c: V4Config, device: torch.device) -> SmallSteps:
     """Choose each operation's Triton kernel if a trial on this GPU agrees with torch, and otherwise the reference."""
 
-    def choose(reference: Callable[[V4Config, Tensor], Tensor], width: int) -> Callable[[Tensor], Tensor]:
-        def kernel() -> Callable[[Tensor], Tensor]:
+    def choose(reference: Callable[[V4Config, Tensor], Tensor], width: int) -> partial[Tensor]:
+        def kernel() -> partial[Tensor]:
             from dspark.drafters.deepseek_v4 import on_triton
 
             return partial(getattr(on_triton, reference.__name__), c)
@@ -67,4 +68,5 @@ def small_steps(c: V4Config, device: torch.device) -> SmallSteps:
         return partial(reference, c) if has_failed else kernel()
 
     rounding = choose(rounded, c.head_dim) if c.rounds_keys else lambda keys: keys
-    return SmallSteps(choose(coefficients, (2 + c.streams) * c.streams), rounding)
+    chosen_coefficients = choose(coefficients, (2 + c.streams) * c.streams)
+    return SmallSteps(chosen_coefficients, rounding, uses_kernels=chosen_coefficients.func is not coefficients)

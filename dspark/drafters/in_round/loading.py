@@ -7,18 +7,19 @@ import torch
 
 from dspark.drafters.blocks.checkpoint_network import find_tensors
 from dspark.drafters.blocks.dspark_checkpoint import CheckpointSpec
+from dspark.drafters.blocks.on_device.paged_proposer import PagedBlockProposer
+from dspark.drafters.blocks.on_device.repetition import RepetitionBonus
 from dspark.drafters.blocks.on_torch.drafter import DrafterNetwork
 from dspark.drafters.blocks.stored_drafter import StoredDrafter
 from dspark.drafters.draft_model import ModelSpec
-from dspark.drafters.in_round.block_proposer import BlockProposer
-from dspark.drafters.in_round.model_proposer import ModelProposer
 from dspark.drafters.in_round.mtp_proposer import MtpProposer
-from dspark.drafters.in_round.proposer import Proposer
 from dspark.drafters.in_round.shortlist_head import ShortlistHead
 from dspark.drafters.kind import DrafterSpec
 from dspark.drafters.mtp.kind import MtpSpec
 from dspark.drafters.mtp.on_torch import HeadLayers, StreamHeadLayers, place_weights
 from dspark.drafters.mtp.round_cost import estimate_logit_cost
+from dspark.drafters.proposer import Proposer
+from dspark.drafters.small_model.proposer import ModelProposer
 from dspark.drafters.small_model.shortlist import Shortlists
 from dspark.models.config import add_path_to_errors
 from dspark.models.engines.on_cuda.paged_decoder import PagedDecoder
@@ -56,7 +57,8 @@ def load_proposer(
     weights = load_tensors(stored, str(device), dtype)
     network = DrafterNetwork(config, weights, paged_operators=target.operators, max_positions=max_positions)
     draft_ids = torch.from_numpy(checkpoint.draft_ids).to(device, torch.int64)
-    return BlockProposer(network, draft_ids, spec.draft_window, favours_repetition=favours_repetition)
+    bonus = RepetitionBonus(draft_ids, config.vocab_size, network.uses_kernels) if favours_repetition else None
+    return PagedBlockProposer(network, draft_ids, bonus, spec.draft_window)
 
 
 def _load_mtp_head(spec: MtpSpec, target: PagedDecoder, max_positions: int, shortlist: int | None) -> MtpProposer:

@@ -1,4 +1,4 @@
-"""An MTP head inside the round. `proposer` describes the methods.
+"""An MTP head inside the round. `drafters.proposer` describes the methods.
 
 The head's input at a position is that position's token, and the hidden state of the position before it. So no entry
 depends on a later token, and a page suits every request that shares it. Position 0 has no such input, and no token
@@ -17,9 +17,9 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from dspark.drafters.in_round.proposer import Draw, Text
 from dspark.drafters.in_round.shortlist_head import ShortlistHead
 from dspark.drafters.mtp.on_torch import HeadLayers, StreamHeadLayers
+from dspark.drafters.proposer import Draw, Text
 from dspark.models.config import DecoderConfig
 from dspark.models.engines.on_cuda import trial
 from dspark.models.engines.on_cuda.attention_plan import HeadSizes

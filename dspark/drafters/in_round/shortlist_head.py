@@ -9,7 +9,7 @@ from collections.abc import Sequence
 import torch
 from torch import Tensor
 
-from dspark.drafters.in_round.proposer import Text
+from dspark.drafters.proposer import Text
 from dspark.drafters.small_model.shortlist import RECENT_TOKENS, Shortlists
 from dspark.models.engines.on_cuda.mirror import MirroredTable
 from dspark.models.engines.on_torch.linear import Linear

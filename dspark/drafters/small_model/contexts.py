@@ -87,8 +87,8 @@ class _Context(Struct):
 class ModelContexts:
     """Runs a model for `slots` contexts, each of at most `capacity` positions including its drafts.
 
-    The KV cache has `spare` more sequences, for padding. `rollback` is the most positions at a line's end that a pass
-    may replace, or None for any number. `window` is the sliding window if that is the model's whole state, or 0.
+    `rollback` is the most positions at a line's end that a pass may replace, or None for any number.
+    `window` is the sliding window if that is the model's whole state, or 0.
     `copies_prefixes` says that the model can copy KV entries. `eos_ids` end messages, where states are saved, and are
     None unless the model `saves_states`.
 
@@ -101,7 +101,6 @@ class ModelContexts:
         model: DraftingModel,
         slots: int,
         capacity: int,
-        spare: int = 0,
         *,
         rollback: int | None = None,
         window: int = 0,
@@ -118,9 +117,9 @@ class ModelContexts:
         self._model = model
         self._pool = pool
         if pool is None:
-            self.cache = model.new_cache(slots + spare, line_length)
+            self.cache = model.new_cache(slots, line_length)
         else:
-            self.cache = cast(PoolingModel, model).new_cache(slots + spare, line_length, pool + slots * _DRAFT_MARGIN)
+            self.cache = cast(PoolingModel, model).new_cache(slots, line_length, pool + slots * _DRAFT_MARGIN)
         self._tracker = None if rollback is None else RollbackTracker(slots, rollback, window)
         self._window = window
         self._eos_ids = None if eos_ids is None else frozenset(eos_ids)

@@ -1,113 +1,101 @@
-"""Drafts with a small language model on a GPU, without synchronising with the host between drafts.
+"""A worker's draft model on a GPU, which drives the model's proposer without waiting for the host between drafts.
 
-Each draft takes one pass, whose input is the token that the GPU has just sampled. The host cannot see when the drafts
-become unlikely, so all passes of a round run, and the host drops unlikely drafts afterwards.
+The host cannot see when the drafts become unlikely, so all passes of a round run, and it drops unlikely drafts
+afterwards.
 
 `dspark.drafters.kind.DeviceDrafter` describes the methods. A *chain* is one request's drafts, and starts at its last
-committed token (the *anchor*). A *line* is one sequence in the KV cache. A *record* is a request's int64 inputs.
+committed token (the *anchor*). A *line* is one sequence in the KV cache, and so a slot for the proposer.
 """
 
 from collections.abc import Sequence
 
-import numpy as np
 import torch
 from torch import Tensor
 
-from dspark.drafters.kind import DraftChain, GpuRoundShape
-from dspark.drafters.round_buffers import SHORTEST_SPAN, RoundBuffers, bucket_sizes, rounded_up
+from dspark.drafters import gpu_operators
+from dspark.drafters.kind import DraftChain, GpuStepShape, LoadSettings
+from dspark.drafters.proposer import Draw, Text
 from dspark.drafters.small_model import drafter as rules
 from dspark.drafters.small_model.contexts import ModelContexts
-from dspark.models.engines.on_torch.attention import even_attention
-from dspark.models.engines.on_torch.kv_cache import KVCache
-from dspark.models.engines.on_torch.target import TorchTarget
+from dspark.drafters.small_model.proposer import ModelProposer
+from dspark.models.engines.on_cuda.paged_cache import PagedKVCache
+from dspark.models.engines.on_cuda.paged_decoder import PagedDecoder
+from dspark.models.engines.on_cuda.target import PagedTarget
+from dspark.models.engines.on_torch.kept_formats import choose_format
+from dspark.models.engines.on_torch.loading import DTYPES, load_target
+from dspark.models.files.target_source import TargetSource
 
-LINE, ANCHOR_POSITION, PREVIOUS_TOKEN, ANCHOR, NEARLY_GREEDY, DEPTH, RECORD_WORDS = range(7)
-"""The columns of a request's record, and then their number. The anchor's predecessor may not be in the KV cache yet."""
+
+def load_decoder(source: TargetSource, loading: LoadSettings, positions: int) -> PagedDecoder | None:
+    """Load a draft model on the kernels, or return None if they cannot compute it on this GPU."""
+    dtype = DTYPES[loading.dtype]
+    formats = {choose_format(name, stored, keeps_all=True) for name, stored in source.stored_with_fp8()}
+    operators = gpu_operators.choose_operators(loading.device, dtype, source.config, formats)
+    if not operators.can_capture:
+        return None
+    if loading.threads is not None:
+        torch.set_num_threads(loading.threads)
+    network = load_target(source, device=loading.device, dtype=dtype, max_positions=positions, operators=operators)
+    return PagedDecoder(network, operators, is_drafter=True)
 
 
 class DeviceModelDrafter(rules.ModelDrafter):
-    """A `DeviceDrafter` that drafts up to `depth` tokens a round, from the first `draft_vocab_size` token ids.
+    """A `DeviceDrafter` that drafts up to `max_depth` tokens a round, from the first `draft_vocab_size` token ids.
 
-    Each of its `slots` holds `capacity` positions. One extra line of the KV cache takes the batch's padding.
+    Each of its `slots` holds `capacity` positions.
     """
 
     works_ahead = False
     eager_reason = None
     prefill_chunk_tokens = rules.GPU_PREFILL_CHUNK_TOKENS
+    tap_width = 0
+    step_depths: Sequence[int] = (2, 1)
+    """A graph for each depth would make the start slow, and one pass in each graph would double the launches."""
 
     def __init__(
-        self, model: TorchTarget, draft_vocab_size: int, slots: int, capacity: int, stop_below: float, depth: int
+        self, decoder: PagedDecoder, draft_vocab_size: int, slots: int, capacity: int, stop_below: float, max_depth: int
     ) -> None:
-        contexts = ModelContexts(model, slots, capacity, spare=1)
-        description = model.description
-        vocab_size, is_constant = description.vocab_size, description.has_constant_pass_time
+        model = PagedTarget(decoder)
+        contexts = ModelContexts(model, slots, capacity)
+        vocab_size, is_constant = model.description.vocab_size, model.description.has_constant_pass_time
         super().__init__(contexts, vocab_size, draft_vocab_size, stop_below, has_constant_pass_time=is_constant)
-        self._network = model.network
-        self._padding_line = slots
-        self._cache: KVCache = self._contexts.cache
-        self.buffers = RoundBuffers(model.network.device, slots, depth, draft_vocab_size, RECORD_WORDS)
-        self.spans = bucket_sizes(SHORTEST_SPAN, capacity)
-        self._calibrations = torch.tensor(
-            [rules.SAMPLED_CALIBRATION, rules.GREEDY_CALIBRATION], device=self.buffers.device
-        )
+        self.device = decoder.network.device
+        self.slot_count = slots
+        self.max_depth = max_depth
+        self.uses_kernels = decoder.operators.uses_kernels
+        self._cache: PagedKVCache = contexts.cache
+        self._proposer = ModelProposer(decoder, draft_vocab_size)
+        self._proposer.attach(self._cache, max_pass_tokens=1)  # `ModelContexts` prefills, and not the proposer
+        self._calibrations = torch.tensor([rules.SAMPLED_CALIBRATION, rules.GREEDY_CALIBRATION], device=self.device)
 
     def ready(self, chains: Sequence[DraftChain]) -> list[bool]:
+        """Start a round, and return which requests can get drafts. The proposer needs a token before the anchor."""
         self.begin(chains)
-        return list(map(self._fits, chains))
+        return [self._fits(chain) and bool(self._contexts.text(chain.slot)) for chain in chains]
 
-    def stage(self, chains: Sequence[DraftChain], batch: int) -> int:
-        lines = self._contexts.rewind([chain.slot for chain in chains])
-        _, records = self.buffers.host_records(batch)
-        records[:] = self._padding_line, 0, 0, 0, 0, 1  # Padding is an empty text with a depth of 1.
-        for record, chain, line in zip(records, chains, lines, strict=False):
+    def stage(self, chains: Sequence[DraftChain], batch: int) -> None:
+        texts = []
+        for chain, line in zip(chains, self._contexts.rewind([chain.slot for chain in chains]), strict=True):
             text = self._contexts.text(chain.slot)
-            (anchor,) = self._embeddable(chain.tokens)
-            depth = min(chain.depth, self._contexts.capacity - len(text))
-            record[:] = line, len(text), text[-1] if text else anchor, anchor, chain.policy.nearly_greedy, depth
-        return rounded_up(int((records[:, ANCHOR_POSITION] + records[:, DEPTH]).max()), self.spans)
+            # Another line may have a different token before the anchor, in a page that the two share.
+            self._cache.reserve(line, len(text) - 1, len(text))
+            self._proposer.keep(line, len(text) - 1)
+            texts.append(Text(line, [text[-1], chain.tokens[0]], len(text)))
+        self._proposer.stage(texts, batch, max(chain.depth for chain in chains))
 
-    def stage_dummy_inputs(self, shape: GpuRoundShape, random: np.random.Generator) -> None:
-        self._cache.clear(slice(shape.batch), slice(shape.span))
-        _, records = self.buffers.host_records(shape.batch)
-        records[:] = random.integers(0, len(self.draft_ids), records.shape)
-        records[:, LINE] = range(shape.batch)
-        records[:, DEPTH] = min(self.buffers.depth, shape.span - 1)
-        records[:, ANCHOR_POSITION] = random.integers(1, shape.span - records[:, DEPTH] + 1)
-        records[:, NEARLY_GREEDY] %= 2
+    def propose(self, shape: GpuStepShape, drawn_count: Tensor, draw: Draw) -> None:
+        self._proposer.propose(shape.batch, shape.depth, draw, drawn_count)
 
-    def upload(self, batch: int) -> None:
-        self.buffers.upload(batch)
-
-    def predict_first(self, shape: GpuRoundShape) -> None:
-        _, records = self.buffers.records(shape.batch)
-        positions = torch.stack([(records[:, ANCHOR_POSITION] - 1).clamp(min=0), records[:, ANCHOR_POSITION]], dim=1)
-        self._run_pass(shape, records[:, LINE], records[:, PREVIOUS_TOKEN : ANCHOR + 1], positions)
-
-    def predict_next(self, shape: GpuRoundShape) -> None:
-        """Run the pass for the next draft. A chain that is shorter than the batch's longest continues as padding."""
-        buffers = self.buffers
-        _, records = self.buffers.records(shape.batch)
-        growing_mask = buffers.position < records[:, DEPTH]
-        positions = (records[:, ANCHOR_POSITION] + buffers.position) * growing_mask
-        lines = records[:, LINE].where(growing_mask, self._padding_line)
-        self._run_pass(shape, lines, buffers.previous[: shape.batch], positions[:, None])
+    def estimate_confidences(
+        self, indices: slice, logits: Tensor, forced_tokens: Tensor, are_nearly_greedy: Tensor
+    ) -> Tensor:
+        """Do what `rules.estimate_confidence_logit` does, for a whole batch."""
+        odds_against_top = (logits - logits.amax(-1, keepdim=True)).exp_().sum(-1) - 1
+        log_odds = -odds_against_top.clamp(min=1e-9).log().clamp(-rules.MAX_LOG_ODDS, rules.MAX_LOG_ODDS)
+        offset, slope = self._calibrations[are_nearly_greedy.long()].unbind(1)
+        return offset + slope * log_odds
 
     def record_drafts(self, chain: DraftChain, drafts: Sequence[int]) -> int:
         count = min(chain.depth, self._contexts.capacity - len(self._contexts.text(chain.slot)))
         self._contexts.record_computed(chain.slot, self._embeddable([*chain.tokens, *drafts][:count]))
         return count
-
-    def _run_pass(self, shape: GpuRoundShape, lines: Tensor, tokens: Tensor, positions: Tensor) -> None:
-        """Run the model at `positions` [requests, tokens], and write the output after each request's last token."""
-        network = self._network
-        buffers = self.buffers
-        tokens_per_request = positions.shape[1]
-        attention = even_attention(self._cache, lines, positions, shape.span)
-        hidden = network.run_layers(tokens.flatten(), positions.flatten(), attention, ())[0]
-        last_hidden = hidden[tokens_per_request - 1 :: tokens_per_request]
-        logits = buffers.logits[: shape.batch].copy_(network.head(last_hidden)[0][:, : len(self.draft_ids)])
-        # This is `rules.estimate_confidence_logit` for a whole batch.
-        odds_against_top = (logits - logits.amax(1, keepdim=True)).exp_().sum(1) - 1
-        log_odds = -odds_against_top.clamp(min=1e-9).log().clamp(-rules.MAX_LOG_ODDS, rules.MAX_LOG_ODDS)
-        offset, slope = self._calibrations[buffers.records(shape.batch)[1][:, NEARLY_GREEDY]].unbind(1)
-        buffers.confidence_logits[: shape.batch].copy_(offset + slope * log_odds)

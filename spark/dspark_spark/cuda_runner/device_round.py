@@ -22,7 +22,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from dspark.drafters.in_round.proposer import Proposer, Text
+from dspark.drafters.proposer import Proposer, Text
 from dspark.models.engines.on_cuda.attention_plan import Int64s
 from dspark.models.engines.on_cuda.mirror import MirroredTable
 from dspark.models.engines.on_cuda.paged_batch import SegmentArrays

@@ -19,8 +19,8 @@ from typing import Any, cast
 import numpy as np
 import torch
 
-from dspark.drafters.in_round.proposer import Proposer, Text
 from dspark.drafters.kind import NEARLY_GREEDY_TEMPERATURE
+from dspark.drafters.proposer import Proposer, Text
 from dspark.models.engines.on_cuda.paged_batch import SegmentArrays
 from dspark.models.engines.on_cuda.sizes import MAX_GRAPH_TOKENS, count_sampled_rows, pad_count
 from dspark.models.engines.on_cuda.target import PagedTarget

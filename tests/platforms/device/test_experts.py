@@ -14,12 +14,10 @@ from dspark.drafters.kind import LoadSettings
 from dspark.drafters.register import kind_of
 from dspark.models.config import MoeConfig
 from dspark.models.engines.engine import ModelEngineOptions
-from dspark.models.engines.on_torch.attention import even_attention
 from dspark.models.engines.on_torch.coded.experts_on_torch import StackedExpertMatrix
 from dspark.models.engines.on_torch.coded.formats import decode_fp4
 from dspark.models.engines.on_torch.decoder import TargetModel
 from dspark.models.engines.on_torch.engine import TorchEngine
-from dspark.models.engines.on_torch.graphs import StepGraphs
 from dspark.models.engines.on_torch.loading import load_target, read_weights
 from dspark.models.engines.on_torch.target import TorchTarget
 from dspark.models.families import from_hf
@@ -66,26 +64,6 @@ def test_a_copied_prefix_serves_every_layer(gpu, config):
     wanted = model.forward(cache, [Segment(0, 0, range(12))]).logits[9:].copy()
     model.copy_kv(cache, 0, 1, 9)
     np.testing.assert_allclose(model.forward(cache, [Segment(1, 9, range(9, 12))]).logits, wanted, atol=1e-4)
-
-
-@each_model
-@torch.inference_mode()
-def test_a_graph_follows_the_routing_of_other_tokens(gpu, config):
-    model, on_host, graphs = network(config, "cuda"), network(config, "cpu"), StepGraphs(torch.device("cuda"))
-    cache, logits = model.new_cache(1, 8), torch.zeros(1, config.vocab_size, device="cuda")
-    token, slot, position = torch.zeros(3, 1, dtype=torch.int64, device="cuda")
-
-    def step():
-        x, _ = model.run_layers(token, position, even_attention(cache, slot, position[:, None], 8), ())
-        logits.copy_(model.head(x)[0])
-
-    with graphs.mode("capture"):
-        graphs.run("step", step)
-    text = [7, 30, 51, 90]
-    for at, wanted in enumerate(on_host.forward(on_host.new_cache(1, 8), [Segment(0, 0, text)]).logits):
-        token.fill_(text[at]), position.fill_(at)
-        graphs.run("step", pytest.fail)
-        torch.testing.assert_close(logits[0].cpu(), wanted, atol=1e-4, rtol=0)
 
 
 def ragged(config):

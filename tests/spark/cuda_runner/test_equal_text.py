@@ -5,8 +5,6 @@ import math
 import pytest
 import torch
 
-from dspark.drafters.in_round.repetition import RepetitionBonus
-from dspark.models.engines.on_cuda.paged_cache import KvShape, PagedKVCache
 from dspark.random_models.tiny_pair import write_drafter, write_target, write_target_with_mtp_head
 from dspark.startup.speculative import PromptLookupSettings
 from tests.dspark.parallel.hard_requests import DRY, ODD_THEN_EVEN, PENALTIES
@@ -95,24 +93,3 @@ def test_preemption_and_adaptive_depths_change_no_text(kernel_gpu, pair):
     rig.finish(*readers, limit=5000)
     assert texts_of(readers) == texts_of(wanted)
     assert rig.total("num_preemptions_total") > 0
-
-
-def test_the_repetition_bonus_is_that_of_the_reference(kernel_gpu):
-    random = torch.Generator().manual_seed(0)
-    cache = PagedKVCache([KvShape(1, 1, 16)], 12, 64, None, torch.device("cuda"), torch.bfloat16)
-    draft_ids = torch.tensor([0, 2], device="cuda")
-    texts = torch.randint(3, (12, 40), generator=random)
-    anchor_positions = torch.arange(0, 36, 3)
-    slots, positions = (column[:, None].repeat(1, 2).cuda() for column in (torch.arange(12), anchor_positions))
-    results = []
-    for uses_kernels in True, False:
-        bonus = RepetitionBonus(cache, draft_ids, 3, uses_kernels)
-        for slot, length in enumerate(anchor_positions.tolist()):
-            bonus.add_request(slot, [*texts[slot, :length].tolist(), 0], is_nearly_greedy=slot % 2 == 0)
-        logits = torch.zeros(3, 12, 2, device="cuda")
-        previous = [texts.gather(1, anchor_positions[:, None] + index)[:, 0].cuda() for index in range(3)]
-        forced = [bonus.add(logits[index], slots, positions, previous[index], index) for index in range(3)]
-        results.append((logits.tolist(), torch.stack(forced).tolist()))
-    assert results[0] == results[1]
-    assert {value for rows in results[0][0] for row in rows for value in row} == {0, 1, 3, 4, 10}
-    assert any(1 in row for row in results[0][1])

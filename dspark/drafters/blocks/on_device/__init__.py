@@ -1,1 +1,1 @@
-"""DSpark and DFlash drafters on a GPU, where a round is one upload, a few CUDA graphs, and one download."""
+"""Block drafters on a GPU: their proposers, and the rounds in which a worker drives those."""

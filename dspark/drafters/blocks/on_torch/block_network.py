@@ -27,6 +27,8 @@ class TorchBlockNetwork[Memory](ABC):
     config: BlockSizes
     device: torch.device
     dtype: torch.dtype
+    uses_kernels: bool
+    """Whether Triton's kernels have passed a trial on its GPU."""
 
     @abstractmethod
     def new_memory(self, slots: int, length: int) -> Memory:

@@ -68,7 +68,9 @@ class DrafterNetwork(TorchBlockNetwork[ContextMemory]):
         share: RankShare | None = None,
     ) -> None:
         self.config = config
+        self.is_sharded = share is not None
         self.paged_operators = paged_operators
+        self.uses_kernels = paged_operators is not None and paged_operators.uses_kernels
         operators = FusedOperators(paged_operators) if paged_operators else DrafterOperators(linear)
         all_reduce = share.ranks.sum_tensor if share else None
         check_drafter(config, weights, embedding=True)

@@ -1,4 +1,4 @@
-"""The KV cache of a DSpark or DFlash drafter on torch, with a *slot* per request, and its batched attention.
+"""The KV cache of a DSpark or DFlash drafter on plain torch, with a *slot* per request, and its batched attention.
 
 A block is the draft positions of one request, and starts at its last committed token (the anchor). It attends to its
 own slot's context and to itself. Its keys and values are stored just after the context, where the next committed tokens
@@ -16,7 +16,6 @@ from torch import Tensor
 from torch.nn import functional as F
 
 from dspark.drafters.blocks.drafter_config import DrafterConfig
-from dspark.models.engines.on_torch.split_keys import SplitAttentionMetadata, SplitKeys
 
 
 class BlockAttention(Protocol):
@@ -39,7 +38,6 @@ class ContextMemory:
         self.capacities = [min(window or length, length) for window in c.windows or (0,) * c.layers]
         self.keys = [like.new_zeros(slots, c.kv_heads, n + c.block_rows, c.head_dim) for n in self.capacities]
         self.values = [torch.zeros_like(keys) for keys in self.keys]
-        self.split_keys = SplitKeys(c.heads, self.keys)
 
     def clear(self, slot: int) -> None:
         for rows in (*self.keys, *self.values):
@@ -70,7 +68,7 @@ class SlotAttention:
         # Gathering the batch's slots triples their memory traffic. Once the batch has a third of all slots, it is
         # cheaper to attend to every slot in place.
         self._in_place = 3 * len(slots) >= memory.slots
-        self._masks_by_layer_type: dict[tuple[int, bool, int], tuple[Tensor, Tensor | SplitAttentionMetadata]] = {}
+        self._masks_by_layer_type: dict[tuple[int, bool, int], tuple[Tensor, Tensor]] = {}
 
     def __call__(self, layer: int, q: Tensor, k: Tensor, v: Tensor) -> Tensor:
         memory = self._memory
@@ -85,9 +83,6 @@ class SlotAttention:
         memory.keys[layer][slots[:, None], :, cache_indices] = k
         memory.values[layer][slots[:, None], :, cache_indices] = v
         scale = 1.0 if c.gemma else None
-        if isinstance(mask, SplitAttentionMetadata):
-            attended = memory.split_keys(q.flatten(0, 1), memory.keys[layer], memory.values[layer], mask, scale=scale)
-            return attended.view(requests, block_rows, -1)
         keys, values = (rows[layer][:, :, : mask.shape[-1]] for rows in (memory.keys, memory.values))
         # For GQA, the query heads of one KV head become extra query rows, so that the keys need not be repeated.
         rows = q.view(requests, block_rows, kv_heads, -1, head_dim).permute(0, 2, 3, 1, 4).flatten(2, 3)
@@ -98,23 +93,16 @@ class SlotAttention:
             attended = attend(rows, keys[slots], values[slots])
         return torch.unflatten(attended, 2, (-1, block_rows)).permute(0, 3, 1, 2, 4).flatten(2)
 
-    def _build_mask(
-        self, capacity: int, causal: bool, window: int, q: Tensor
-    ) -> tuple[Tensor, Tensor | SplitAttentionMetadata]:
-        """Return the cache indices of the block, and either the key ranges for `SplitKeys` (FlashDecoding) or a mask.
+    def _build_mask(self, capacity: int, causal: bool, window: int, q: Tensor) -> tuple[Tensor, Tensor]:
+        """Return the cache indices of the block, and the mask.
 
-        `window` is a sliding window that is measured from each query, or 0. It hides keys in the middle of the ring
-        buffer, which only a mask can do.
+        `window` is a sliding window that is measured from each query, or 0.
         """
         c = self._memory.config
         block_rows = q.shape[1]
         row_indices = torch.arange(block_rows, device=q.device)
         key_indices = torch.arange(min(self._span, capacity) + block_rows, device=q.device)
         anchor_indices = self._ends.clamp(max=capacity)[:, None]
-        if not (window or self._memory.split_keys.unused_because):
-            last_visible_rows = row_indices if causal else torch.full_like(row_indices, block_rows - 1)
-            key_ranges = SplitAttentionMetadata.even(self._slots, anchor_indices + last_visible_rows, len(key_indices))
-            return anchor_indices + row_indices, key_ranges
         offsets = (key_indices - anchor_indices)[:, None]  # each key's offset from the anchor: [requests, 1, keys]
         is_masked = offsets > (row_indices[:, None] if causal else block_rows - 1)
         if window:

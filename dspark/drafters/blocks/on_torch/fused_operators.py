@@ -10,12 +10,32 @@ from copy import replace
 import torch
 from torch import Tensor
 
+from dspark.drafters import gpu_operators
 from dspark.drafters.blocks.drafter_config import DrafterConfig
 from dspark.drafters.blocks.on_torch.drafter_operators import Angles, DrafterOperators, Operator, Product
+from dspark.models.config import DecoderConfig
 from dspark.models.engines.on_cuda.paged_attention import PagedAttention, PagedOperators
 from dspark.models.engines.on_torch.linear import Linear
 from dspark.models.engines.on_torch.matrix import Matrix
 from dspark.models.engines.on_torch.operators import HeadTransform, Norm
+
+
+def choose_paged_operators(config: DrafterConfig, device: str, dtype: torch.dtype) -> PagedOperators:
+    """Return the engine's operators for a worker's drafter, after a trial on a decoder with the drafter's heads."""
+    decoder = DecoderConfig(
+        vocab_size=config.vocab_size,
+        hidden_size=config.hidden_size,
+        layers=1,
+        heads=config.heads,
+        kv_heads=config.kv_heads,
+        head_dim=config.head_dim,
+        intermediate_size=config.intermediate_size,
+        rms_eps=config.rms_eps,
+        max_context=config.max_context,
+        tied_embeddings=False,
+        qk_norm=True,
+    )
+    return gpu_operators.choose_operators(device, dtype, decoder)
 
 
 class FusedOperators(DrafterOperators):

@@ -230,30 +230,6 @@ def test_a_selectors_row_has_its_sixteen_candidates_with_their_probabilities(mad
     np.testing.assert_allclose(rows, wanted, atol=2e-5)
 
 
-@pytest.mark.parametrize("case", NETWORKS)
-def test_a_batch_on_a_device_has_the_launches_of_one_request_and_its_drafts(case, made, target):
-    def drafts(network, requests):
-        memory, slots = network.new_memory(4, 24), torch.arange(requests).to(network.device)
-        taps = torch.cat([TAPS[: 23 - 5 * slot] for slot in range(requests)]).float().to(network.device)
-        places = torch.tensor([(slot, row) for slot in range(requests) for row in range(23 - 5 * slot)])
-        (owners, positions), ends = places.to(network.device).T, 23 - 5 * slots
-        gpu.reset()
-        network.write_context(memory, taps, owners, positions)
-        hidden = network.blocks(memory, slots, ends, slots + 5, 23)[:, 2]
-        logits, _ = network.condition_on_previous(network.base_logits(hidden), hidden, slots, None)
-        return gpu.reset(), logits.cpu()
-
-    directory = made(case)[1]
-    with FakeCuda() as gpu, torch.inference_mode():
-        on_device = loaded(directory, target, device="cuda")
-        (one, first), (two, _), (four, logits) = (drafts(on_device, requests) for requests in (1, 2, 4))
-        _, wanted = drafts(loaded(directory, target), 4)
-    assert (one.blocking, four.blocking, four.launches) == (0, 0, two.launches)
-    assert four.launches <= 1.1 * one.launches  # from a third of the slots on, attention runs in place
-    torch.testing.assert_close(logits, wanted, atol=1e-4, rtol=1e-4)
-    torch.testing.assert_close(logits[:1], first, atol=1e-4, rtol=1e-4)
-
-
 @pytest.mark.expensive
 @pytest.mark.parametrize("case", [*NETWORKS, "open windows"])
 def test_a_workers_round_in_graphs_drafts_what_the_host_drafts(case, made, target):

@@ -1,12 +1,12 @@
-"""Over the paged KV cache, every kind of block drafter gives the logits that it gives in a worker."""
+"""Over the paged KV cache, every kind of block drafter gives the logits that it gives on plain torch."""
 
 import pytest
 import torch
 
 from dspark.drafters.blocks.drafter_config import ConvolutionConfig, SelectorConfig
+from dspark.drafters.blocks.on_device.paged_proposer import PagedBlockProposer
 from dspark.drafters.blocks.on_torch.drafter import DrafterNetwork
-from dspark.drafters.in_round.block_proposer import BlockProposer
-from dspark.drafters.in_round.proposer import Text
+from dspark.drafters.proposer import Text
 from dspark.models.engines.on_cuda.attention_plan import HeadSizes
 from dspark.models.engines.on_cuda.paged_batch import PagedBatch, SegmentArrays
 from dspark.models.engines.on_cuda.paged_cache import PagedKVCache
@@ -48,7 +48,7 @@ def check_against_worker(kind, operators, dtype, tolerance):
     wanted = [[network.draft_logits(block, [7, DRAFT, DRAFT][: index + 1]) for block in blocks] for index in range(3)]
 
     network = DrafterNetwork(config, weights, paged_operators=operators, max_positions=300)
-    proposer = BlockProposer(network, torch.arange(1, device="cuda"), None, favours_repetition=False)
+    proposer = PagedBlockProposer(network, torch.arange(1, device="cuda"), bonus=None)
     cache = PagedKVCache(proposer.kv_shapes, len(LENGTHS), 300, None, network.device, dtype)
     cache.networks[-1].fill_(torch.nan)
     proposer.attach(cache, 512)

@@ -4,8 +4,8 @@ import pytest
 import torch
 
 from dspark.drafters.in_round.loading import load_proposer
-from dspark.drafters.in_round.proposer import Text
 from dspark.drafters.in_round.shortlist_head import RENEWAL_TOKENS, ShortlistHead
+from dspark.drafters.proposer import Text
 from dspark.drafters.small_model.shortlist import RECENT_TOKENS, Shortlists
 from dspark.models.engines.on_cuda.target import PagedTarget
 from dspark.models.engines.on_cuda.trial import make_random_matrix

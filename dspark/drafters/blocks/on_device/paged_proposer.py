@@ -1,18 +1,18 @@
-"""A DSpark or DFlash drafter inside the round. `proposer` describes the methods.
+"""The proposer of a DSpark or DFlash drafter, whose contexts are in the paged KV cache.
 
-One pass over a *block*, which is the anchor and mask tokens, gives the base logits of all drafts. The block's keys and
-values go to the positions after the context, where `write_context` overwrites them before another block reads them.
+A *block* is the anchor and mask tokens. Its keys and values go to the positions after the context, where
+`write_context` overwrites them before another block reads them. `drafters.proposer` describes the methods.
 """
 
 from collections.abc import Sequence
 
-import numpy as np
 import torch
 from torch import Tensor
 
+from dspark.drafters.blocks.on_device.proposer import BlockProposer, list_blocks
+from dspark.drafters.blocks.on_device.repetition import RepetitionBonus
 from dspark.drafters.blocks.on_torch.drafter import DrafterNetwork
-from dspark.drafters.in_round.proposer import Draw, Text
-from dspark.drafters.in_round.repetition import RepetitionBonus
+from dspark.drafters.proposer import Text
 from dspark.models.engines.on_cuda import trial
 from dspark.models.engines.on_cuda.attention_plan import HeadSizes
 from dspark.models.engines.on_cuda.paged_attention import KeyRange, LayerPages, PagedAttention
@@ -21,99 +21,60 @@ from dspark.models.engines.on_cuda.paged_cache import KvShape, PagedKVCache
 from dspark.models.engines.on_cuda.sizes import pad_count
 
 
-class BlockProposer:
-    """A `Proposer` for a block drafter's `network`, whose logits stand for the target's `draft_ids`.
+class PagedBlockProposer(BlockProposer[DrafterNetwork]):
+    """The proposer of a `network` that has `paged_operators`.
 
-    It reads the last `draft_window` tokens of a text, or all if that is None. With `favours_repetition`, the token that
-    followed the last n-gram earlier in the text gets a logit bonus.
+    It reads the last `draft_window` tokens of a text, or all if that is None.
     """
 
     def __init__(
-        self,
-        network: DrafterNetwork,
-        draft_ids: Tensor,
-        draft_window: int | None,
-        *,
-        favours_repetition: bool,
+        self, network: DrafterNetwork, draft_ids: Tensor, bonus: RepetitionBonus | None, draft_window: int | None = None
     ) -> None:
+        super().__init__(network, draft_ids, bonus)
         config = network.config
-        self.kv_shapes: Sequence[KvShape] = [KvShape(config.layers, config.kv_heads, config.head_dim)]
+        self.kv_shapes = [KvShape(config.layers, config.kv_heads, config.head_dim)]
         self.tap_layers: Sequence[int] = config.target_layer_ids
-        self.draft_ids: Tensor | None = draft_ids
-        self._network = network
         assert network.paged_operators is not None
         self._operators = network.paged_operators
         self._draft_window = draft_window or 0
-        self._favours_repetition = favours_repetition
 
     def attach(self, cache: PagedKVCache, max_pass_tokens: int) -> None:
+        super().attach(cache, max_pass_tokens)
         config = self._network.config
-        self._cache = cache
         sizes = HeadSizes(config.heads, config.kv_heads, config.head_dim)
         self._batch = PagedBatch([sizes], pad_count(cache.padding_slot) * config.block_rows, cache.device)
-        self._bonus = None
-        if self._favours_repetition:
-            assert self.draft_ids is not None
-            self._bonus = RepetitionBonus(cache, self.draft_ids, config.vocab_size, self._operators.uses_kernels)
         if self._operators.uses_kernels:
-            trial.compile_sizes(self._run_on_padding)
+            trial.compile_sizes(lambda token_count: self._run_on_padding(min(token_count, max_pass_tokens)))
 
     def _run_on_padding(self, token_count: int) -> None:
         config = self._network.config
         batch = PagedBatch([], token_count, self._cache.device)
         batch.stage(self._cache, SegmentArrays.of([]), token_count)
         self.write_context(batch.read(token_count), self._network.embed.new_zeros(token_count, config.tap_width))
+        if self._network.is_sharded:  # its ranks have not started, and compile the rest in their first rounds
+            return
         request_count = max(1, min(token_count, self._batch.max_tokens) // config.block_rows)
         self.stage([], request_count, 1)
         self.propose(request_count, 1, lambda logits, index, forced_tokens: self._batch.ids[:request_count])
-
-    def add_request(self, text: Text, *, is_nearly_greedy: bool) -> None:
-        if self._bonus is not None:
-            self._bonus.add_request(text.slot, text.tokens, is_nearly_greedy=is_nearly_greedy)
 
     def stage(self, texts: Sequence[Text], padded_count: int, depth: int) -> None:
         config = self._network.config
         block_rows = config.block_rows
         for slot, _, anchor_position in texts:
             self._cache.reserve(slot, anchor_position, anchor_position + block_rows)
-        rows = [(slot, anchor_position, tokens[-1]) for slot, tokens, anchor_position in texts]
-        slots, anchor_positions, anchors = np.array(rows, np.int64).reshape(-1, 3).T
-        ids = np.full((len(texts), block_rows), config.mask_token_id)
-        ids[:, 0] = anchors
-        blocks = SegmentArrays(slots, anchor_positions, np.full(len(texts), block_rows), ids.ravel())
+        blocks = list_blocks(texts, block_rows, config.mask_token_id)
         window = min(filter(None, (self._draft_window, config.sliding_window)), default=0)
         self._batch.stage(self._cache, blocks, padded_count * block_rows, window=window)
 
-    def propose(self, padded_count: int, depth: int, draw: Draw) -> list[Tensor]:
-        network = self._network
-        config = network.config
+    def _run_blocks(self, padded_count: int) -> tuple[PagedTokens, Tensor]:
+        config = self._network.config
         tokens = self._batch.read(padded_count * config.block_rows)
-        ids, positions, slots = (rows.view(padded_count, -1) for rows in (tokens.ids, tokens.positions, tokens.slots))
-        attention = self._make_attention(tokens, positions)
-        # By index and then by request, so that the logits of one index are contiguous.
-        hidden = network.backbone(ids, positions, attention)[:, config.first_row :]
-        hidden = hidden[:, :depth].transpose(0, 1).contiguous()
-        base_logits = network.base_logits(hidden)
-        chain = [ids[:, 0].contiguous()]
-        state = None
-        for index in range(depth):
-            logits, state = network.condition_on_previous(base_logits[index], hidden[index], chain[-1], state)
-            forced_tokens = self._bonus.add(logits, slots, positions, chain[-1], index) if self._bonus else None
-            chain.append(draw(logits, index, forced_tokens))
-        return chain[1:]
+        ids, positions = (rows.view(padded_count, -1) for rows in (tokens.ids, tokens.positions))
+        hidden = self._network.backbone(ids, positions, self._make_attention(tokens, positions))
+        return tokens, hidden[:, config.first_row :]
 
-    def write_context(self, tokens: PagedTokens, taps: Tensor) -> None:
-        network = self._network
-        attention = self._make_attention(tokens, tokens.positions[:, None])
-        network.store_context(taps.to(network.dtype), attention)
-        if self._bonus is not None:
-            self._bonus.record(tokens)
-
-    def keep(self, slot: int, length: int) -> None:
-        """Do nothing, since only `write_context` writes entries that stay."""
-
-    def catch_up(self, texts: Sequence[Text]) -> None:
-        """Do nothing, since `write_context` leaves no token out."""
+    def _store_context(self, tokens: PagedTokens, taps: Tensor) -> None:
+        self._network.store_context(taps, self._make_attention(tokens, tokens.positions[:, None]))
 
     def _make_attention(self, tokens: PagedTokens, positions: Tensor) -> PagedAttention:
         """Return the attention of blocks whose tokens have these `positions` [requests, block rows]."""

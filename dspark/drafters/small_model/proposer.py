@@ -1,4 +1,4 @@
-"""A draft model inside the round. `proposer` describes the methods.
+"""A draft model's `Proposer`, for the target's round and for a worker. `drafters.proposer` describes the methods.
 
 Each draft takes one pass of the model. A pass has two tokens for each request: the newest, and the one before it. After
 a round that accepted every draft, that one has no entries yet, and computing it always gives all passes one shape.
@@ -14,7 +14,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from dspark.drafters.in_round.proposer import Draw, Text
+from dspark.drafters.proposer import Draw, Text
 from dspark.models.engines.on_cuda import trial
 from dspark.models.engines.on_cuda.paged_batch import PagedTokens, SegmentArrays
 from dspark.models.engines.on_cuda.paged_cache import KvShape, PagedKVCache
@@ -55,16 +55,20 @@ class ModelProposer:
         pairs = SegmentArrays(rows[:, 0], rows[:, 1], np.full(len(texts), 2), self._embeddable(rows[:, 2:].ravel()))
         self._chains.stage(self._cache, pairs, 2 * padded_count, lookahead_tokens=depth - 1)
 
-    def propose(self, padded_count: int, depth: int, draw: Draw) -> list[Tensor]:
+    def propose(self, padded_count: int, depth: int, draw: Draw, drawn_count: Tensor | None = None) -> list[Tensor]:
+        """Draw the staged chains, or with a `drawn_count` [1], their next part after that many drafts."""
         tokens = self._chains.read(2 * padded_count)
+        if drawn_count is not None:
+            tokens = tokens._replace(positions=tokens.positions + drawn_count)
         chain: list[Tensor] = []
         for index in range(depth):
             if chain:
-                ids = torch.stack([tokens.ids[1::2], chain[-1]], dim=1).flatten()
-                tokens = tokens._replace(ids=ids, positions=tokens.positions + 1)
+                tokens = tokens._replace(ids=_shift_pairs(tokens.ids, chain[-1]), positions=tokens.positions + 1)
             hidden, _ = self._decoder.run(self._cache, tokens)
             logits, _ = self._decoder.network.head(hidden[1::2].clone())
             chain.append(draw(logits[:, : self._shared_vocab_size].contiguous(), index, None))
+        if drawn_count is not None:
+            self._chains.ids[: 2 * padded_count] = _shift_pairs(tokens.ids, chain[-1])
         return chain
 
     def write_context(self, tokens: PagedTokens, taps: Tensor) -> None:
@@ -109,3 +113,8 @@ class ModelProposer:
     def _embeddable(self, ids: Sequence[int] | np.ndarray) -> np.ndarray:
         """Return the ids with 0 in place of those that only the target has."""
         return np.where(np.asarray(ids) < self._shared_vocab_size, ids, 0)
+
+
+def _shift_pairs(ids: Tensor, drafts: Tensor) -> Tensor:
+    """Return each request's two tokens for the pass after the one with `ids`."""
+    return torch.stack([ids[1::2], drafts], dim=1).flatten()
