@@ -156,6 +156,14 @@ def test_windows_take_few_pages_and_never_more_than_the_other_layers():
     assert [network.shape[1] - 1 for network in new_cache(1024, pool_tokens=LENGTH).networks] == [19 + 3 * 2] * 3
 
 
+def test_the_pages_of_one_slots_chunk_serve_the_next_slots_chunk():
+    cache = new_cache(128)
+    for slot in range(SLOTS):
+        prefill(cache, slot, 3 * PREFILL_TOKENS)
+    assert cache.windows.held_page_count == 2 * 3 + 6
+    assert all(read(cache, slot, 576, 768) == [list(range(576, 768))] * 3 for slot in range(SLOTS))
+
+
 def test_restoring_a_window_that_is_still_on_the_gpu_copies_nothing(gpu):
     cache = new_cache(128)
     prefill(cache, 0, 500)
