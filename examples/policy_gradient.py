@@ -167,13 +167,9 @@ class Measurements:
         self.transformers_times_s.append(time.perf_counter() - started_s)
 
     def measure_acceptance(self, server: Server, prompts: list[list[int]]) -> None:
-        """Measure the acceptance length on single rollouts, since a full batch on a CPU is faster without drafts."""
-        counts = [
-            server.complete(prompt=prompt, max_tokens=MAX_TOKENS, seed=seed, **SAMPLING)["speculation"]
-            for seed, prompt in enumerate(prompts * 4)
-        ]
-        rounds = sum(count["rounds"] for count in counts)
-        self.acceptance_lengths.append(1 + sum(count["accepted"] for count in counts) / max(1, rounds))
+        """Measure the acceptance length of a batch of rollouts, on a server that drafts in every round."""
+        counts = server.complete(prompt=prompts, n=4, max_tokens=MAX_TOKENS, seed=0, **SAMPLING)["speculation"]
+        self.acceptance_lengths.append(1 + counts["accepted"] / counts["rounds"])
 
     def print_table(self, rollout_count: int, restart_s: float, steps_without_worker: float) -> None:
         reload_s = statistics.median(self.reload_times_s)
@@ -204,7 +200,7 @@ def parse_arguments() -> tuple[argparse.Namespace, list[str]]:
     parser.add_argument("--model", default="HuggingFaceTB/SmolLM2-135M-Instruct")
     parser.add_argument("--steps", type=int, default=10, help="the number of updates, at least 1")
     parser.add_argument("--samples", type=int, default=8, help="the rollouts for each prompt, at least 2")
-    parser.add_argument("--learning-rate", type=float, default=3e-5)
+    parser.add_argument("--learning-rate", type=float, default=2e-4)
     arguments, server_options = parser.parse_known_args()
     if arguments.steps < 1 or arguments.samples < 2:
         parser.error("give at least 1 step and 2 samples")
@@ -227,12 +223,9 @@ def main() -> None:
         with serving(arguments.model, folder, server_options) as server:
             expected_fingerprint = json.loads(server.ask("/version"))["system_fingerprint"]
             for step in range(arguments.steps + 1):
-                is_first_or_last = step in (0, arguments.steps)
-                if is_first_or_last:
-                    measured.measure_acceptance(server, prompts)
                 started_s = time.perf_counter()
                 rollouts, fingerprint = roll_out(server, prompts, samples, seed=step)
-                if is_first_or_last:
+                if step in (0, arguments.steps):
                     measured.dspark_times_s.append(time.perf_counter() - started_s)
                     measured.time_transformers(policy, tokenizer, samples)
                 if fingerprint != expected_fingerprint:
@@ -253,8 +246,13 @@ def main() -> None:
 
             steps_without_worker = count_steps_without_worker(server)
             stopped_s = time.perf_counter()
-        with serving(arguments.model, folder, server_options):  # the same model, so that it gets the same drafter
+        # A full batch on a CPU is faster without drafts, so the server above has mostly paused them. This one cannot.
+        with serving(arguments.model, folder, [*server_options, "--fixed-depth"]) as server:
             restart_s = time.perf_counter() - stopped_s
+            measured.measure_acceptance(server, prompts)
+            server.reload_weights(f"step-{arguments.steps}")
+            measured.measure_acceptance(server, prompts)
+            steps_without_worker += count_steps_without_worker(server)
     measured.print_table(len(PROMPTS) * samples, restart_s, steps_without_worker)
 
 
