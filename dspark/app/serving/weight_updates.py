@@ -133,7 +133,7 @@ class WeightUpdates:
 
     def record(self, checkpoint: Checkpoint, serial: int) -> None:
         self._latest = checkpoint
-        self._publish(api.CheckpointState(serial, str(checkpoint.folder.relative_to(self._folder))))
+        self._publish(api.CheckpointState(serial, checkpoint.folder.relative_to(self._folder).as_posix()))
 
     def reset_prefix_cache(self, *, resets_running: bool) -> Future[bool]:
         core = self._verifier.engine.core
