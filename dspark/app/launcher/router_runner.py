@@ -57,9 +57,7 @@ class RouterBackends:
         async with self.updating:  # or an outdated list could arrive last
             with suppress(UserError):
                 replicas = list(self.wanted.items())
-                # An agent of 0.10 takes no `models`, and must keep serving a cluster of one model.
-                optional_arguments = {"models": models} if (models := self.models) else {}
-                answer = await self._link.call("route", folder=self._folder, replicas=replicas, **optional_arguments)
+                answer = await self._link.call("route", folder=self._folder, replicas=replicas, models=self.models)
                 self.statuses = {status["backend_id"]: status for status in answer["backends"]}
                 self.waiting_requests = answer["waiting_requests"]
                 return True

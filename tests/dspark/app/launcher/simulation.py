@@ -83,7 +83,7 @@ class Host:
         self.has_stalled = False
         self.roles = []
         self.backends = {}
-        self.models = ()
+        self.models = []
         self.backend_history = []
         self.drained = set_event()
         self.loaded = set_event()
@@ -207,7 +207,7 @@ class Host:
     async def _keys(self, key_file, salt):
         return probes.fingerprint_keys(key_file and str(self.folder / key_file), salt)
 
-    async def _route(self, folder, replicas, models=()):
+    async def _route(self, folder, replicas, models):
         self.models = models
         self.backends = dict(replicas)
         self.backend_history.append(self.backends)

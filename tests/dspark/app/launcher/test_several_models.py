@@ -103,5 +103,5 @@ async def test_a_model_is_added_replaced_and_removed_while_the_other_keeps_runni
     assert "new requests fail while embed restarts, since it is the only one" in cluster.log
     assert "differ" not in cluster.log
     assert await cluster.apply() == ""
-    await cluster.until(lambda: cluster.a.models == ())
+    await cluster.until(lambda: cluster.a.models == [])
     assert [len(host.roles) for host in (cluster.a, cluster.b)] == [2, 1]
