@@ -25,6 +25,12 @@ from dspark_spark.engine.sequence import Sequence
 from dspark_spark.engine.text import EngineTokenizer
 
 
+def _may_take_over(hit: PrefixHit, texts_by_free_slot: dict[int, CachedText]) -> bool:
+    """Return whether the source's slot is free, and the hit is worth evicting the rest of the source."""
+    is_free = hit.source in texts_by_free_slot.values()
+    return is_free and (len(texts_by_free_slot) == 1 or hit.source.cached_tokens <= 3 * hit.length)
+
+
 class StateCache(PrefixCache):
     """A prefix cache that also saves and restores recurrent states. `contexts` is None without a drafter."""
 
@@ -85,18 +91,13 @@ class StateCache(PrefixCache):
         candidates.sort(key=lambda pair: (pair[1].position, matches[pair[0]]), reverse=True)
         for source, state in candidates:
             hit = PrefixHit(source, state.position, state, state.taps)
-            if self._can_copy_state(hit) or self._may_take_over(hit):
+            if self._can_copy_state(hit) or _may_take_over(hit, self.free):
                 return hit
         return PrefixHit(CachedText())
 
     def _can_copy_state(self, hit: PrefixHit) -> bool:
         """Return whether the hit's state can be copied into another slot, which needs a buffer in the RAM tier."""
         return hit.state is None or hit.state.buffer is not None or self.ram_tier.can_reserve_state(hit.length)
-
-    def _may_take_over(self, hit: PrefixHit) -> bool:
-        """Return whether the source's slot is free, and the hit is worth evicting the rest of the source."""
-        is_free = hit.source in self.free.values()
-        return is_free and (len(self.free) == 1 or hit.source.cached_tokens <= 3 * hit.length)
 
     def _fits_beside(self, sequence: Sequence, hit: PrefixHit) -> bool:
         return super()._fits_beside(sequence, hit) and self._can_copy_state(hit)

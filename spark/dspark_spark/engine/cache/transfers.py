@@ -161,16 +161,12 @@ class TransferQueue:
         if not any(transfer.source is buffer for transfer in self.pending):
             self.pending = [transfer for transfer in self.pending if transfer.destination is not buffer]
 
-    def invalidate(self, slot: int) -> None:
-        """Record that the slot does not hold what the index says.
+    def invalidate(self, location: Location) -> None:
+        """Record that a slot or a buffer does not hold what the index says.
 
         The next `advance` reports it as lost, together with everything that was to be copied from it.
         """
-        self._invalid_locations.add(slot)
-
-    def make_ready_links(self) -> None:
-        """Carry out the links that wait for no earlier transfer. The next `advance` reports what is lost by that."""
-        self._invalid_locations |= self._make_links()
+        self._invalid_locations.add(location)
 
     def block(self, slot: int, transfers: list[KvTransfer] | None = None) -> None:
         """Block the slot's request until it has its memory in the KV pool and the `transfers` are complete.
@@ -216,7 +212,7 @@ class TransferQueue:
             lost |= self._cancel_dependents(location, self.pending)
         self._invalid_locations.clear()
         while True:
-            lost |= self._make_links()
+            lost |= self.make_links()
             max_freed = sum(self._pool.allocated) if self._exceeds_slack() else freeing_budget
             freeing_budget -= self._free_unused(needed_tokens, max_freed)
             is_urgent = self._exceeds_slack()
@@ -246,7 +242,7 @@ class TransferQueue:
                 raise
             return self._cancel_dependents(transfer.source, self.pending)
 
-    def _make_links(self) -> set[Location]:
+    def make_links(self) -> set[Location]:
         """Carry out the links that wait for no earlier transfer. Return the locations that are lost."""
         lost: set[Location] = set()
         earlier = _Queued()

@@ -30,7 +30,8 @@ class WindowCache(StateCache):
     def _claim_hit(self, text: CachedText, matches: Matches, hit: PrefixHit) -> PrefixHit:
         """Copy the hit's window at once if a running request's next pass may overwrite it."""
         state = hit.state
-        if state is not None and self._may_be_overwritten(state) and not self._model.description.is_paged:
+        is_paged = self._model.description.is_paged  # `_queue_state` then copies it, if it cannot be shared
+        if state is not None and state.buffer is None and state.slot in self.running and not is_paged:
             state.buffer = self._copy_window(hit.source, state.slot, hit.length)
             if state.buffer is None:
                 hit = PrefixHit(CachedText())
@@ -41,19 +42,17 @@ class WindowCache(StateCache):
         if hit.state is None or not self._model.description.is_paged:
             super()._queue_state(hit, slot)
             return
-        self.transfers.make_ready_links()
+        for lost_location in self.transfers.make_links():
+            self.transfers.invalidate(lost_location)
         is_linked = all(transfer.destination != slot for transfer in self.transfers.pending)
         if is_linked and hit.length in cast(WindowTarget, self._model).starts(self.kv_cache, slot):
             return
-        if hit.state.slot == slot or not self._may_be_overwritten(hit.state):
+        if hit.state.buffer is not None or hit.state.slot == slot or hit.state.slot not in self.running:
             super()._queue_state(hit, slot)
         elif (buffer := self._copy_window(hit.source, hit.state.slot, hit.length)) is not None:
             self.transfers.add_state(buffer, slot, hit.length)
         else:
             self.transfers.invalidate(slot)
-
-    def _may_be_overwritten(self, state: CachedState) -> bool:
-        return state.buffer is None and state.slot in self.running
 
     def _copy_window(self, source: CachedText, slot: int, position: int) -> HostBuffer | None:
         """Return a buffer with the window that ends at `position`, or None if memory does not suffice."""
