@@ -11,7 +11,7 @@ _TERMS_PER_STEP = 16
 def patch_bf16_dot() -> None:
     """Let the interpreter compute with bf16 as a GPU does.
 
-    Its own `dot` would treat the bits of bf16 values as integers, and its conversion would not round to nearest. The
+    Its own products would treat the bits of bf16 values as integers, and its conversion would not round to nearest. The
     patched `dot` adds 16 terms at a time in one chain, as tensor cores do, so that a tile's size changes no bit.
     """
     import triton.language as tl
@@ -40,7 +40,18 @@ def patch_bf16_dot() -> None:
             result = (result + left[:, terms] @ right[terms]).astype(np.float32)
         return TensorHandle(result, total.dtype.scalar)
 
+    def in_fp32(operation: Any) -> Any:
+        def compute(builder: Any, *operands: Any) -> Any:
+            if operands[0].dtype.scalar != tl.bfloat16:
+                return operation(builder, *operands)
+            widened = (rounding_cast(builder, operand, tl.float32) for operand in operands)
+            return rounding_cast(builder, operation(builder, *widened), tl.bfloat16)
+
+        return compute
+
     InterpreterBuilder.cast_impl = rounding_cast
+    InterpreterBuilder.create_fmul = in_fp32(InterpreterBuilder.create_fmul)
+    InterpreterBuilder.create_fma = in_fp32(InterpreterBuilder.create_fma)
     InterpreterBuilder.create_dot = chained_dot
 
 

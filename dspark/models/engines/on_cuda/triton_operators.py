@@ -21,7 +21,7 @@ from dspark.models.engines.on_torch.operators import HeadTransform, Norm
 from dspark.models.engines.on_torch.routed_experts import ExpertWeights
 from dspark.models.engines.shares import NetworkRanks
 
-ARITHMETIC_VERSION = 1
+ARITHMETIC_VERSION = 2
 """Raise this with any change to the bits of these kernels, since it is part of the keys of stored prefixes."""
 
 

@@ -130,6 +130,25 @@ def test_every_format_is_right_in_products_and_experts(kernel_gpu, matrix_format
     assert trial._compare_experts(device, MoeConfig(count=9, active=3, width=32), matrix_format) is None
 
 
+@pytest.mark.parametrize("matrix_format", list(MatrixFormat)[1:], ids=lambda each: each.name)
+def test_every_code_is_decoded_to_its_weight(kernel_gpu, matrix_format):
+    from dspark.models.engines.on_cuda.kernels import matmul
+
+    device = torch.device("cuda")
+    matrix = trial.make_random_matrix(16, 128, matrix_format, torch.device("cpu"))._replace(factors=None)
+    codes = torch.arange(matrix.codes.numel()).mul(37).remainder(256).view_as(matrix.codes).to(torch.uint8)
+    if matrix_format in (MatrixFormat.FP8, MatrixFormat.FP8_BLOCKS):
+        codes[codes & 0x7F == 0x7F] = 0  # NaN
+    elif matrix_format is MatrixFormat.NVFP4:
+        matrix = matrix._replace(scales=torch.arange(128, dtype=torch.uint8).remainder(127).view(16, 8))
+    matrix = matrix._replace(codes=codes)
+    identity = torch.eye(128).to(device, torch.bfloat16)
+    tile = matmul.QUANTIZED_TILES[0]
+    found = matmul.multiply(identity, matrix.to(device, torch.bfloat16), None, None, None, torch.float32, tile)
+    tolerance = 2**-8 if matrix_format is MatrixFormat.FP8_BLOCKS else 0
+    torch.testing.assert_close(found.cpu().T, matrix.decode(torch.float32), rtol=tolerance, atol=0)
+
+
 @pytest.mark.expensive
 @pytest.mark.parametrize("kind", ["fp8", "fp8-rows", "fp8-blocks", "nvfp4"])
 def test_a_quantised_checkpoint_agrees_with_its_expanded_weights(kernel_gpu, tmp_path, kind):
