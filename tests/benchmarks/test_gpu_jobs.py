@@ -94,10 +94,13 @@ def test_a_step_is_timed_only_while_all_streams_decode():
         timing.measure_step_s([first, answer(20, (1,), tokens=2)])
 
 
-def test_a_step_reads_the_weights_of_qwen3_8b_and_a_round_also_the_drafter():
-    read_gb = {job.name: models.count_read_bytes(job, is_trial=False) / 1e9 for job in JOBS}
-    assert read_gb["step"] == pytest.approx(15.3, abs=0.1)
-    assert read_gb["round-1"] == pytest.approx(19.2, abs=0.1)
+@pytest.mark.parametrize(
+    ("sizes", "step_gb", "round_gb"), [("qwen3-8b", 15.3, 19.2), ("qwen3.8-27b", 51.6, 58), ("qwen3.6-35b-a3b", 6, 21)]
+)
+def test_a_step_reads_the_weights_and_a_round_also_the_drafter_and_more_experts(sizes, step_gb, round_gb):
+    setting = GpuSetting("", "", "cuda", "cuda", [], is_trial=False, sizes=sizes)
+    read_gb = {job.name: models.count_read_bytes(job, setting) / 1e9 for job in JOBS}
+    assert (read_gb["step"], read_gb["round-1"]) == pytest.approx((step_gb, round_gb), rel=0.02)
 
 
 @pytest.mark.parametrize(

@@ -53,6 +53,7 @@ def bench_jobs(
     page: _Page = None,
     device: _Device = None,
     engine: Annotated[str, typer.Option(help="With --device, the engine of dspark's servers.")] = "cuda",
+    sizes: Annotated[str, typer.Option(help="With --device, the model whose sizes the random one has.")] = "qwen3-8b",
     serve_args: Annotated[str, typer.Option(help="With --device, more options for dspark's timed servers.")] = "",
 ) -> None:
     """Time every job beside its fastest peer, or without --models show the stored result. Exit with 1 if one fails."""
@@ -62,7 +63,7 @@ def bench_jobs(
 
         with tempfile.TemporaryDirectory() as scratch:
             arguments = split_options(serve_args, "--serve-args")
-            setting = GpuSetting(str(result_file), str(models or scratch), device, engine, arguments, trial)
+            setting = GpuSetting(str(result_file), str(models or scratch), device, engine, arguments, trial, sizes)
             has_passed = check_gpu(setting, job or (), llama_server, 60 * minutes)
         raise typer.Exit(0 if has_passed else 1)
 

@@ -16,6 +16,7 @@ from dspark.bench.device_report import DeviceReport
 from dspark.bench.options import progress
 from dspark.errors import UserError
 from dspark.process.children.signals import exit_on_signals
+from dspark.random_models.random_gguf import published_sizes_of
 from tests.benchmarks.jobs.gpu.catalogue import JOBS, SAMPLED_STEP, USELESS_DRAFTER, Drafting
 from tests.benchmarks.jobs.gpu.setting import PAGE, RESULT_FILES, TABLE, GpuSetting
 from tests.benchmarks.llama_servers import LLAMA, Peer
@@ -54,12 +55,12 @@ def plan_steps(setting: GpuSetting, chosen: set[str], llama_server: str | None) 
         yield replace(server, check=replace(server.check, arguments=arguments))
     jobs = [job for job in JOBS if job.name in chosen]
     if jobs or "profile" in chosen:
-        yield step("bandwidth, and the random models", "models:prepare", 120)
+        yield step("bandwidth, and the random models", "models:prepare", 300)
     for drafting in Drafting:
         if names := [job.name for job in jobs if job.drafting is drafting]:
-            yield step(f"timings {drafting}", "timing:time_dspark", 180, names=names)
+            yield step(f"timings {drafting}", "timing:time_dspark", 300, names=names)
     if "profile" in chosen:
-        yield step("profiles by kernel", "kernel_profile:profile_jobs", 150)
+        yield step("profiles by kernel", "kernel_profile:profile_jobs", 300)
     # llama.cpp gives every slot the whole context, so the long prompt and the many streams cannot share a server.
     peer_jobs = [job for job in jobs if job.drafting is Drafting.NONE] if llama_server else []
     for streams in sorted({job.streams for job in peer_jobs}):
@@ -73,6 +74,7 @@ def check_gpu(setting: GpuSetting, job_names: Sequence[str], llama_server: str |
     """Run the chosen jobs within `limit_s`, show the results, and return whether they have passed. Raises UserError."""
     if not re.fullmatch(r"cuda(:[0-9]+)?", setting.device):
         raise UserError(f"--device {setting.device}: use cuda, or one GPU such as cuda:1")
+    published_sizes_of(setting.sizes, layers=None)
     peer = Peer.of(LLAMA, llama_server, "", (), None)
     steps = list(plan_steps(setting, choose_jobs(job_names), peer.program if peer else None))
     try:

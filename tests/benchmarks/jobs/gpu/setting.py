@@ -6,6 +6,7 @@ from typing import Any
 
 import msgspec
 
+DEFAULT_SIZES = "qwen3-8b"
 PAGE = "report.md"
 TESTS_LOG = "tests.log"
 OUTPUT_LOG = "output.log"
@@ -26,10 +27,12 @@ class GpuSetting(msgspec.Struct, frozen=True):
     engine: str
     serve_arguments: list[str]
     is_trial: bool
+    sizes: str = DEFAULT_SIZES
+    """The published model whose sizes the random target has."""
 
     @property
     def target(self) -> Path:
-        return Path(self.model_folder, "random-qwen3-tiny.gguf" if self.is_trial else "random-qwen3-8b.gguf")
+        return Path(self.model_folder, f"random-{'qwen3-tiny' if self.is_trial else self.sizes}.gguf")
 
     @property
     def drafter(self) -> Path:

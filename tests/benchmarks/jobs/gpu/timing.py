@@ -90,7 +90,7 @@ def _time_jobs(setting: GpuSetting, server: RunningBenchServer, program: str, jo
     has_failed = False
     for job in jobs:
         try:
-            timing = _time_prefill(server, job) if job.is_prefill else _time_decoding(server, job, setting.is_trial)
+            timing = _time_prefill(server, job) if job.is_prefill else _time_decoding(server, job, setting)
         except UserError as error:
             summaries.append(f"{job.name} has failed: {error}")
             has_failed = True
@@ -119,7 +119,7 @@ def _time_prefill(server: RunningBenchServer, job: GpuJob) -> Timing:
     return Timing(1000 * ttft_s, job.prompt_tokens / ttft_s)
 
 
-def _time_decoding(server: RunningBenchServer, job: GpuJob, is_trial: bool) -> Timing:
+def _time_decoding(server: RunningBenchServer, job: GpuJob, setting: GpuSetting) -> Timing:
     _ask(server, replace(job, answer_tokens=job.answer_tokens // _WARM_UP_SHARE), repetition=0)
     began_s = time.perf_counter()
     began_cpu_s = time.thread_time()
@@ -130,9 +130,9 @@ def _time_decoding(server: RunningBenchServer, job: GpuJob, is_trial: bool) -> T
     if job.drafting is Drafting.FIXED and not drafts_per_step:
         raise UserError("the server has verified no drafts")
     # A trial's answers are so short that one may end before the other begins.
-    step_s = measure_step_s(answers[:1] if is_trial else answers)
+    step_s = measure_step_s(answers[:1] if setting.is_trial else answers)
     tokens_per_step = job.streams * sum(answer.completion_tokens - 1 for answer in answers) / steps
-    read_bytes = models.count_read_bytes(job, is_trial)
+    read_bytes = models.count_read_bytes(job, setting)
     return Timing(1000 * step_s, tokens_per_step / step_s, read_bytes, drafts_per_step, client_cores)
 
 
