@@ -279,8 +279,8 @@ def build(pair: ModelPair, settings: SparkSettings) -> LoadedVerifier:
 def _load_cuda_runner(
     pair: ModelPair, settings: SparkSettings, model: Target, parts: _WeightlessParts
 ) -> ModelRunner | None:
-    """Return the runner that keeps a round on the GPU, or None for another engine, or if workers draft."""
-    if pair.engine.name != CUDA or parts.drafts is not None:
+    """Return the runner that keeps a round on the GPU, or None for another engine."""
+    if pair.engine.name != CUDA:
         return None
     from dspark_spark.cuda_runner.loading import load_runner
 
@@ -292,6 +292,7 @@ def _load_cuda_runner(
             pair.outline,
             parts.drafter,
             max_prefill_tokens,
+            has_workers=parts.drafts is not None,
             favours_repetition=drafting.copy,
             shortlist=drafting.draft_shortlist,
         )

@@ -426,6 +426,7 @@ def build_rig(
     pass_seconds: Callable[[int], float] | None = None,
     files: PrefixFiles | None = None,
     answers=None,
+    model_runner=None,
     **hello: object,
 ) -> Rig:
     settings = settings or plain_settings(slots=4, max_context=LENGTH, max_num_batched_tokens=32)
@@ -434,6 +435,8 @@ def build_rig(
     parameters = parts.parameters(**(values | hello))
     link = DraftLink("memory", parameters, link_deadline_ms or deadline_ms, wire, CLOCK.now_ns)
     drafter = replace(parts.drafter, draft_temperature=draft_temperature)
-    core = Engine(parts.model, parts.tokenizer, settings, drafter, link, pass_seconds, copies, answers, files=files)
+    core = Engine(
+        parts.model, parts.tokenizer, settings, drafter, link, pass_seconds, copies, answers, files, model_runner
+    )
     engine = EngineRunner(core, ServerMetrics(drafter.depth))
     return Rig(parts, engine, wire)

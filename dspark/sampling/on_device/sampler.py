@@ -248,6 +248,15 @@ class DeviceSampler:
             return LogitsError("every target logit is -inf: the processors removed all tokens")
         return LogitsError("target logits hold NaN or +inf: the forward pass failed, or a penalty went beyond FP32")
 
+    def write_proposal_rows(self, slots: Tensor, indices: Tensor, ids: Tensor, counts: Tensor) -> None:
+        """Store q of drafts that were drawn elsewhere, each given by its slot and its index in the chain.
+
+        `ids` and `counts` are int32 [drafts, entries], with the same width in every call. A count may be zero. Do not
+        use this beside `draw_drafts`, whose further entries would stay.
+        """
+        self._tables.proposal_ids[slots, indices, : ids.shape[1]] = ids
+        self._tables.proposal_counts[slots, indices, : ids.shape[1]] = counts
+
     def read_proposal_rows(self, slot: int, depth: int) -> list[ProposalRow]:
         """Return q of a slot's first `depth` drafts. This waits for the device."""
         tables = self._tables

@@ -30,7 +30,7 @@ from dspark.models.engines.on_cuda.paged_cache import PagedKVCache
 from dspark.models.engines.on_cuda.paged_decoder import PagedDecoder
 from dspark.models.engines.on_cuda.sizes import MAX_GRAPH_TOKENS, pad_count
 from dspark.models.engines.on_torch.graphs import StepGraphs
-from dspark.models.segments import FINAL_NORM
+from dspark.models.segments import FINAL_NORM, Taps
 from dspark.sampling.on_device.records import RECORD_WORDS
 from dspark.sampling.on_device.sampler import DeviceSampler
 
@@ -39,7 +39,7 @@ class DeviceRound:
     """The buffers and graphs for rounds of `decoder` and `proposer` over `cache`. Use it in torch's inference mode.
 
     A pass has at most `max_pass_tokens`, of which at most `max_rows` are rows. A chain has at most `max_depth` drafts.
-    The logits of `suppressed_ids` are minus infinity.
+    The logits of `suppressed_ids` are minus infinity. The taps of `worker_tap_layers` go to the host, for workers.
     """
 
     def __init__(
@@ -54,6 +54,7 @@ class DeviceRound:
         max_depth: int,
         uses_graphs: bool,
         suppressed_ids: Sequence[int],
+        worker_tap_layers: Sequence[int] = (),
     ) -> None:
         network = decoder.network
         device = network.device
@@ -61,7 +62,7 @@ class DeviceRound:
         self._cache = cache
         self._sampler = sampler
         self._proposer = proposer
-        self._tap_layers = proposer.tap_layers if proposer else ()
+        self._tap_layers = proposer.tap_layers if proposer else worker_tap_layers
         self._uses_graphs = uses_graphs
         self._graphs = StepGraphs(device)
         self._suppressed_ids = torch.tensor(suppressed_ids, dtype=torch.int64, device=device)
@@ -90,6 +91,10 @@ class DeviceRound:
         # The results.
         self._host_ids = torch.zeros(max_rows, dtype=torch.int64, pin_memory=True)
         self._host_verdicts = torch.zeros(sampler.verdicts.shape, dtype=sampler.verdicts.dtype, pin_memory=True)
+        host_tap_width = self._taps.shape[1] if worker_tap_layers else 0
+        self._host_taps = torch.zeros(max_pass_tokens, host_tap_width, dtype=torch.bfloat16, pin_memory=True)
+        self.host_taps: Taps = self._host_taps.view(torch.uint16).numpy()
+        """The taps of the last pass, once `end_download` has followed `begin_tap_download`."""
         self._draft_begun, self._draft_ended, self._downloaded = (
             torch.cuda.Event(enable_timing=True)  # type: ignore[no-untyped-call]
             for _ in range(3)
@@ -191,12 +196,17 @@ class DeviceRound:
         return logits.float()
 
     def write_context(self) -> None:
-        if self._tap_layers:
+        if self._proposer is not None and self._tap_layers:
             self._run(("write_context", self._padded_tokens), self._write_context, self._padded_tokens)
 
     def _write_context(self) -> None:
         assert self._proposer is not None
         self._proposer.write_context(self._batch.read(self._padded_tokens), self._taps[: self._padded_tokens])
+
+    def begin_tap_download(self, token_count: int) -> None:
+        """Begin to fetch the taps of the pass's first tokens, if workers read any. `begin_download` must follow."""
+        if self.host_taps.size:
+            self._host_taps[:token_count].copy_(self._taps[:token_count], non_blocking=True)
 
     def begin_download(self, token_count: int, verdict_count: int) -> None:
         """Begin to fetch the first tokens of the pass, with their drafts, and the first verdicts."""

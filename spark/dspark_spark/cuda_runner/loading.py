@@ -25,14 +25,15 @@ def load_runner(
     drafter: ResolvedDrafter | None,
     max_prefill_tokens: int,
     *,
+    has_workers: bool = False,
     favours_repetition: bool = True,
     shortlist: int | None = None,
 ) -> CudaRunner:
-    """Load the drafter, if there is one, and make room for it in the model's KV caches. Raises ModelConfigError."""
+    """Load the drafter, unless workers run it, and make room for it in the KV caches. Raises ModelConfigError."""
     target = cast(PagedTarget, model)
     has_sampler_kernels = target.decoder.operators.uses_kernels and _try_sampler(target.decoder.network.device)
-    if drafter is None:
-        return CudaRunner(max_prefill_tokens, has_sampler_kernels)
+    if drafter is None or has_workers:
+        return CudaRunner(max_prefill_tokens, has_sampler_kernels, drafter)
     proposer = load_proposer(
         drafter.config, outline, target.decoder, favours_repetition=favours_repetition, shortlist=shortlist
     )

@@ -5,9 +5,12 @@ accepted drafts, the token after them, and a status. Two kinds of request take m
 
 - One with a grammar or similar bans needs a mask for each draft. The host fetches the drafts, and makes the masks while
   the target computes.
-- One with a rare sampler, such as DRY, has its logits fetched, and is judged by the CPU's sampler.
+- One with a rare sampler, such as DRY, or with a worker's dense q, has its logits fetched, and is judged by the CPU's
+  sampler.
 
-Invariant: the number of each request's drafts is fixed before any is drawn, and all of them are verified.
+With draft workers, the host also uploads their drafts and their q, and gets back the taps (hidden states) for them.
+
+Invariant: the number of a request's drafts that are verified depends on no draw.
 """
 
 import time
@@ -24,7 +27,7 @@ from dspark.drafters.proposer import Proposer, Text
 from dspark.models.engines.on_cuda.paged_batch import SegmentArrays
 from dspark.models.engines.on_cuda.sizes import MAX_GRAPH_TOKENS, count_sampled_rows, pad_count
 from dspark.models.engines.on_cuda.target import PagedTarget
-from dspark.models.segments import Taps, Target
+from dspark.models.segments import Target
 from dspark.sampling.grammar import GrammarError
 from dspark.sampling.on_device.records import RECORD_WORDS, Status
 from dspark.sampling.on_device.sampler import DeviceSampler, SamplerPath
@@ -33,20 +36,19 @@ from dspark_proto import Lane
 from dspark_spark.cuda_runner import scoring
 from dspark_spark.cuda_runner.device_round import DeviceRound
 from dspark_spark.cuda_runner.sampled_requests import SampledRequests, StepRequests, pad_records
+from dspark_spark.cuda_runner.worker_rows import WorkerRows
 from dspark_spark.drafting.proposals import Proposal
 from dspark_spark.engine.acceptance import REQUEST_ERRORS, judge
+from dspark_spark.engine.batch import ForwardBatch
 from dspark_spark.engine.sequence import MAX_FORCED_TOKENS, Sequence
 from dspark_spark.engine.step import EngineStep, PendingCommit
-
-_NO_TAPS: Taps = np.empty((0, 0), np.uint16)
-"""The taps of a decoding request on the host, where no worker needs any."""
 
 
 class CudaRunner:
     """Computes the steps of a `PagedTarget`, whose prefill chunks together have at most `max_prefill_tokens`.
 
-    `proposer` is the loaded `drafter`. Without them, only prompt lookup and grammars draft. Without
-    `has_sampler_kernels`, the sampler runs its reference.
+    `proposer` is the loaded `drafter`, which otherwise runs in workers. Without a `drafter`, only prompt lookup and
+    grammars draft. Without `has_sampler_kernels`, the sampler runs its reference.
     """
 
     is_asynchronous = True
@@ -90,6 +92,8 @@ class CudaRunner:
             if self._proposer is not None:
                 self._proposer.attach(kv_cache, max_pass_tokens)
         self._requests = SampledRequests(self._sampler, self._drafter)
+        workers_drafter = None if self._proposer else self._drafter
+        self._worker_rows = WorkerRows(self._sampler, max_rows if workers_drafter else 0, kv_cache.device)
         self._round = DeviceRound(
             decoder,
             kv_cache,
@@ -101,10 +105,11 @@ class CudaRunner:
             # The reference sampler reads on the host. Only a mock of CUDA captures references.
             uses_graphs=decoder.operators.can_capture and self._has_sampler_kernels == decoder.operators.uses_kernels,
             suppressed_ids=model.description.suppressed_ids,
+            worker_tap_layers=workers_drafter.tap_layers if workers_drafter else (),
         )
 
     def detach_target(self) -> None:
-        del self._cache, self._running, self._sampler, self._requests, self._round
+        del self._cache, self._running, self._sampler, self._requests, self._worker_rows, self._round
 
     def make_pass_timer(self, text: abc.Sequence[int]) -> abc.Callable[[int], float]:
         return partial(self._time_pass, text)
@@ -154,6 +159,9 @@ class CudaRunner:
         round_ = self._round
         batch = step.batch
         graph_count = round_.graph_count
+        self._drafted_tokens = 0
+        if self._proposer is None:
+            _cut_to_rows(batch, len(round_.logits))
         with torch.cuda.device(self._cache.device):
             segments = SegmentArrays.reserving(self._cache, batch.segments())
             round_.stage_pass(segments, len(segments.ids))
@@ -162,6 +170,7 @@ class CudaRunner:
                 requests = self._requests.describe(batch.sampling())
                 self._launch_drafter(step, requests)
             round_.forward()
+            round_.begin_tap_download(len(segments.ids))
             # The GPU is busy from here on, so a step without a drafter has left this until now.
             self._step_requests = requests or self._requests.describe(batch.sampling())
             self._launch_sampler(step)
@@ -173,7 +182,6 @@ class CudaRunner:
     def _launch_drafter(self, step: EngineStep, requests: StepRequests) -> None:
         drafted = np.flatnonzero(requests.is_drafted)
         step.max_drafted_depth = 0
-        self._drafted_tokens = 0
         if not len(drafted):
             return
         sequences = [requests.sampling[index][0] for index in drafted.tolist()]
@@ -193,17 +201,19 @@ class CudaRunner:
         requests = self._step_requests
         self._mask_errors: dict[int, GrammarError] = {}
         if SamplerPath.MASKED in requests.paths:
-            self._mask_errors = self._set_masks(step, requests)
+            self._mask_errors = self._set_masks(requests)
+        if requests.worker_rows:
+            self._worker_rows.upload(requests.worker_rows)
         if requests.sampling:
             record_indices = np.arange(len(requests.sampling)).repeat(1 + requests.depths)
             row_count = len(record_indices)
             records = pad_records(requests.records, round_.count_records(row_count))
             round_.sample(records, step.batch.logit_rows()[:row_count], record_indices)
-        round_.begin_download(self._drafted_tokens if step.max_drafted_depth else 0, len(requests.sampling))
+        round_.begin_download(self._drafted_tokens, len(requests.sampling))
 
-    def _set_masks(self, step: EngineStep, requests: StepRequests) -> dict[int, GrammarError]:
+    def _set_masks(self, requests: StepRequests) -> dict[int, GrammarError]:
         """Upload the masks of the requests that need some. Return the grammars' errors, by first row."""
-        pass_tokens = self._round.end_download(self._drafted_tokens, 0)[0] if step.max_drafted_depth else []
+        pass_tokens = self._round.end_download(self._drafted_tokens, 0)[0] if self._drafted_tokens else []
         masked = []
         for (sequence, proposal), path, row in zip(
             requests.sampling, requests.paths, requests.first_rows.tolist(), strict=True
@@ -215,9 +225,9 @@ class CudaRunner:
 
     def wait(self, step: EngineStep) -> None:
         requests = self._step_requests
-        token_count = self._drafted_tokens if step.max_drafted_depth else 0
-        pass_tokens, self._verdicts = self._round.end_download(token_count, len(requests.sampling))
-        if step.max_drafted_depth:
+        pass_tokens, self._verdicts = self._round.end_download(self._drafted_tokens, len(requests.sampling))
+        step.taps = self._round.host_taps
+        if self._drafted_tokens:
             step.drafter_s = self._round.read_draft_s()
             step.batch.decoding = [
                 (sequence, proposal and _fill_in(proposal, pass_tokens, row))
@@ -228,7 +238,13 @@ class CudaRunner:
         requests = self._step_requests
         first_rows = requests.first_rows.tolist()
         decoding = step.batch.decoding
-        step.outcomes = [PendingCommit(sequence, proposal, _NO_TAPS) for sequence, proposal in decoding]
+        taps = self._round.host_taps
+        workers = step.list_asked_workers()
+        end_rows = (requests.first_rows + 1 + requests.depths).tolist()
+        step.outcomes = [
+            PendingCommit(sequence, proposal, taps[first_row:end_row], worker=workers.get(sequence.slot))
+            for (sequence, proposal), first_row, end_row in zip(decoding, first_rows, end_rows, strict=False)
+        ]
         step.outcomes += [PendingCommit(sequence, None, None) for sequence, _ in requests.sampling[len(decoding) :]]
         for outcome, path, row, verdict in zip(step.outcomes, requests.paths, first_rows, self._verdicts, strict=True):
             accepted, token, status = verdict
@@ -259,10 +275,18 @@ class CudaRunner:
         sequence = outcome.sequence
         proposal = outcome.proposal
         depth = len(proposal.tokens) if proposal else 0
-        if proposal is not None and not proposal.from_lookup and sequence.lane is Lane.RATIO:
+        if proposal is not None and not proposal.rows and sequence.lane is Lane.RATIO:  # it was drawn on the device
             proposal = Proposal(proposal.tokens, self._sampler.read_proposal_rows(sequence.slot, depth))
         logits = self._round.logits[first_row : first_row + 1 + depth].cpu().numpy()
         return judge(sequence, logits, proposal, self._method)
+
+
+def _cut_to_rows(batch: ForwardBatch, max_rows: int) -> None:
+    """Cut the proposals to an equal share of `max_rows`. A worker's were planned for an earlier step's requests."""
+    max_depth = (max_rows - len(batch.completing())) // max(1, len(batch.decoding)) - 1
+    for index, (sequence, proposal) in enumerate(batch.decoding):
+        if proposal is not None and len(proposal.tokens) > max_depth:
+            batch.decoding[index] = sequence, proposal.cut(max_depth) if max_depth else None
 
 
 def _fill_in(proposal: Proposal, pass_tokens: list[int], anchor_index: int) -> Proposal:

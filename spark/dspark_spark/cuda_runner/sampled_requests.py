@@ -4,12 +4,18 @@ A request's *edits* are its penalties, biases, bans and grammar mask. A *record*
 in one step, and a *row* is one of its tokens that needs logits: its anchor, and then its drafts.
 """
 
+from collections import abc
+
 import numpy as np
 from msgspec import Struct
 
 from dspark.models.engines.on_cuda.attention_plan import Int64s
+from dspark.sampling.on_device.records import Rule, Word
 from dspark.sampling.on_device.sampler import DeviceSampler, SamplerPath
+from dspark.sampling.row import ProposalRow
 from dspark.startup.speculative import ResolvedDrafter
+from dspark_proto import Lane
+from dspark_spark.cuda_runner.worker_rows import fit_on_device
 from dspark_spark.drafting.proposals import Proposal
 from dspark_spark.engine.lanes import choose_draft_temperature
 from dspark_spark.engine.sequence import Sequence
@@ -37,10 +43,12 @@ class StepRequests(Struct):
     is_drafted: np.ndarray
     """Whether the drafter on the device draws the request's drafts."""
     records: Int64s
+    worker_rows: dict[int, abc.Sequence[ProposalRow]]
+    """The q of the drafts from workers that the device verifies, by slot. Only the ratio mode has any."""
 
 
 class SampledRequests:
-    """The running requests as `sampler` knows them. `drafter` is the one on the device, if there is one."""
+    """The running requests as `sampler` knows them. `drafter` is that of the round or of the workers, if any."""
 
     def __init__(self, sampler: DeviceSampler, drafter: ResolvedDrafter | None) -> None:
         self._sampler = sampler
@@ -60,6 +68,7 @@ class SampledRequests:
         new_slots: list[int] = []
         new_tokens: list[int] = []
         new_lengths = []
+        worker_rows = {}
         for sequence, proposal in sampling:
             slot = sequence.slot
             length = len(sequence.tokens)
@@ -69,20 +78,32 @@ class SampledRequests:
                 new_tokens += sequence.tokens[known.counted_tokens :]
                 new_slots += [slot] * (length - known.counted_tokens)
                 new_lengths.append((known, length))
-            paths.append(known.path)
+            path = known.path
             depth = len(proposal.tokens) if proposal else 0
             is_drafted = proposal is not None and proposal.is_pending
-            rows.append((slot, sequence.round, length - 1, depth, length - sequence.prompt_length, is_drafted))
+            is_one_hot = not is_drafted
+            if proposal is not None and not is_drafted and not proposal.from_lookup and sequence.lane is Lane.RATIO:
+                is_one_hot = False
+                if path is not SamplerPath.HOST and fit_on_device(proposal.rows):
+                    worker_rows[slot] = proposal.rows
+                else:
+                    path = SamplerPath.HOST
+            paths.append(path)
+            generated_count = length - sequence.prompt_length
+            rows.append((slot, sequence.round, length - 1, depth, generated_count, is_drafted, is_one_hot))
         if new_tokens:
             self._sampler.add_generated(new_slots, new_tokens)
         for known, length in new_lengths:  # only now, since a step that runs out of VRAM is repeated
             known.counted_tokens = length
-        slots, rounds, anchor_positions, depths, generated_counts, drafted = np.array(rows, np.int64).reshape(-1, 6).T
+        columns = np.array(rows, np.int64).reshape(-1, 7).T
+        slots, rounds, anchor_positions, depths, generated_counts, drafted, one_hot = columns
         first_rows = (1 + depths).cumsum() - (1 + depths)
         records = self._sampler.describe(
-            slots, rounds, anchor_positions, depths, first_rows, generated_counts, drafted == 0, len(rows)
+            slots, rounds, anchor_positions, depths, first_rows, generated_counts, one_hot != 0, len(rows)
         )
-        return StepRequests(sampling, paths, depths, first_rows, drafted != 0, records)
+        if SamplerPath.HOST in paths:
+            records[[path is SamplerPath.HOST for path in paths], Word.RULE] = Rule.NONE
+        return StepRequests(sampling, paths, depths, first_rows, drafted != 0, records, worker_rows)
 
     def _update(self, sequence: Sequence, known: _KnownRequest | None) -> _KnownRequest:
         """Set up a request that is new to the sampler, or for which the server has begun or ceased to ban tokens."""

@@ -263,7 +263,8 @@ class DraftRounds:
             return min(self.max_depth, self._max_step_depth, sequence.depth_limit())
         if sequence.lease is None or self._client is None:
             return 0
-        return max(0, min(self.max_depth, self._client.depth_limit(sequence.lease), sequence.depth_limit()))
+        worker_limit = self._client.depth_limit(sequence.lease)
+        return max(0, min(self.max_depth, self._max_step_depth, worker_limit, sequence.depth_limit()))
 
     def _is_too_late(self, sequence: Sequence) -> bool:
         """Return whether a request that no worker has seen is too near its end to be worth the worker's prefill."""

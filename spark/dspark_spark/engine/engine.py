@@ -145,7 +145,7 @@ class Engine:
         self._got_all_drafts = False
         """Whether the last step got drafts for all its requests. Set only with adaptive depths and one worker."""
         self.groups = GroupChoice(
-            1 if self.model_runner.is_asynchronous else settings.request_groups, self.stopwatch.now_s
+            1 if self.model_runner.drafts_in_round else settings.request_groups, self.stopwatch.now_s
         )
         self._pass_seconds = pass_seconds
         self.planner: DepthPlanner | None = None
@@ -582,8 +582,8 @@ class Engine:
         sends_ahead = self.rounds.expects_drafts(self.scheduler.sequences())
         for sequence, chunk in step.batch.prefilling:
             if self.contexts is not None:
-                assert step.result is not None
-                taps = step.result.taps[row : row + chunk]
+                assert step.taps is not None
+                taps = step.taps[row : row + chunk]
                 self.contexts.extend(sequence, taps, send=sends_ahead and chunk < sequence.prefill_left)
             sequence.computed += chunk
             if sequence.scores_prompt:

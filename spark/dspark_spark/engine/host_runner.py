@@ -68,7 +68,8 @@ class HostRunner:
         # Unless the pass has returned the argmaxes, its logits may be elsewhere.
         verdicts = self._verify_in_place(step) if step.result.argmax_ids is None else {}
         result = step.result
-        workers = {slot: request.lease.worker for round_ in step.due for slot, request in round_.asked.items()}
+        step.taps = result.taps
+        workers = step.list_asked_workers()
         row = 0
         for sequence, proposal in step.batch.decoding:
             rows = slice(row, row + count_decode_rows(proposal))

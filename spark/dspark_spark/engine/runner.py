@@ -210,7 +210,7 @@ class EngineRunner:
             self._busy_wait_s = DISK_WAIT_S if output.awaits_disk else 0.0
         while output.stage is not StepStage.ADMIT:
             output = self._run_pass() if output.stage is StepStage.VERIFY else self._run_stage(())
-            if output.stage is StepStage.READ and not core.model_runner.is_asynchronous:
+            if output.stage is StepStage.READ and (output.awaited or not core.model_runner.is_asynchronous):
                 self._publish(in_round=True)
                 for round_ in output.awaited:
                     assert self.link is not None

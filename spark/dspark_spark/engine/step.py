@@ -92,6 +92,8 @@ class EngineStep(Struct):
     max_drafted_depth: int = 0
     result: ForwardResult | None = None
     """The output of the forward pass, if that comes to the host. VERIFY sets it."""
+    taps: Taps | None = None
+    """The taps of all tokens of the pass, which are valid until the next one. They are there from JUDGE on."""
     outcomes: list[PendingCommit] = []
     """The outcome of each request that samples, which JUDGE sets."""
     is_timed: bool = True
@@ -101,6 +103,10 @@ class EngineStep(Struct):
         """Replace a prefilling request's outcome, if it has one, by this error."""
         self.outcomes = [outcome for outcome in self.outcomes if outcome.sequence is not sequence]
         self.outcomes.append(PendingCommit(sequence, None, None, error=error))
+
+    def list_asked_workers(self) -> dict[int, WorkerTotals | None]:
+        """Return the worker that was asked for each slot's drafts."""
+        return {slot: request.lease.worker for round_ in self.due for slot, request in round_.asked.items()}
 
     def awaited(self) -> list[DraftRound]:
         """Return the rounds that still wait for a worker."""

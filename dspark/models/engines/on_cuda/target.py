@@ -1,7 +1,7 @@
 """The paged decoder behind the `Target` interface, whose methods `segments.py` describes.
 
-The prefix cache uses this interface. So does a server with draft workers, whose drafts and taps (hidden states for the
-drafter) pass through the host. Any other server runs the `decoder` in `dspark_spark.cuda_runner`.
+The prefix cache uses this interface, and so does any caller that wants a pass's logits. A server runs the `decoder` in
+`dspark_spark.cuda_runner` instead.
 """
 
 from collections.abc import Sequence
