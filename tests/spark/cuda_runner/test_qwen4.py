@@ -1,11 +1,15 @@
 """Qwen4 on the CUDA runner, on the mock: its texts, its drafters, the costs of a round, and the place of its table."""
 
+from unittest.mock import Mock
+
 import pytest
 import torch
 
+from dspark.models.config import ModelConfigError
 from dspark.models.description import EMBEDDING_TAP, STREAM_MEAN
 from dspark.models.engines import register
 from dspark.models.engines.engine import CUDA, ModelEngineOptions
+from dspark.models.engines.on_cuda.paged_ngrams import NgramLookup
 from dspark.models.engines.on_cuda.target import PagedTarget
 from dspark.models.engines.on_torch.loading import load_target
 from dspark.models.segments import FINAL_NORM, Segment
@@ -143,3 +147,10 @@ def test_the_table_is_pinned_and_planned_if_it_leaves_half_of_the_ram(
     assert engine.name == CUDA
     assert planned_bytes == (table_bytes if is_pinned else 0)
     assert target.decoder.ngram_lookup.is_on_disk != is_pinned
+
+
+def test_a_refusal_to_pin_names_its_remedy(folder, gpu, monkeypatch):
+    monkeypatch.setattr(NgramLookup, "pin", Mock(side_effect=RuntimeError("out of memory")))
+    options = ModelEngineOptions(device="cuda", dtype="bf16", threads=1, role="verifier")
+    with pytest.raises(ModelConfigError, match=r"cannot pin .*out of memory.*--engine torch"):
+        register.choose(open_target(str(folder)), options).load(64)

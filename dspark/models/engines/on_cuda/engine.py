@@ -7,7 +7,7 @@ plan memory without it.
 import logging
 from copy import replace
 from functools import cached_property
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from dspark.models.config import DecoderConfig, ModelConfigError
 from dspark.models.engines.engine import CUDA, TORCH, ModelEngineOptions
@@ -26,6 +26,9 @@ from dspark.models.files.target_source import TargetSource
 from dspark.models.segments import Target
 from dspark.process.installation import packages
 from dspark.process.memory import host_memory
+
+if TYPE_CHECKING:
+    from dspark.models.engines.on_cuda.paged_ngrams import NgramLookup
 
 logger = logging.getLogger(__name__)
 
@@ -99,11 +102,21 @@ class CudaEngine(TorchEngine):
         self.kernels = target.kernels  # known only now, since kernels that fail their self-check are replaced
         if look_up := target.decoder.ngram_lookup:
             if pinned_bytes:
-                logger.info("loading the n-gram table into %.1f GiB of pinned RAM", pinned_bytes / (1 << 30))
-                look_up.pin(uses_kernels=target.decoder.operators.uses_kernels)
+                _pin_table(look_up, pinned_bytes, uses_kernels=target.decoder.operators.uses_kernels)
             else:
                 logger.warning("the n-gram table would take over half of the free RAM, so each step reads it from disk")
         return target
+
+
+def _pin_table(look_up: NgramLookup, size_bytes: int, *, uses_kernels: bool) -> None:
+    size = f"{size_bytes / (1 << 30):.1f} GiB"
+    if uses_kernels:
+        logger.info("loading the n-gram table into %s of pinned RAM", size)
+    try:
+        look_up.pin(uses_kernels=uses_kernels)
+    except RuntimeError as error:  # such as under WSL, which limits pinned memory
+        reason = f"CUDA cannot pin {size} of RAM for the n-gram table ({error})"
+        raise ModelConfigError(f"{reason}: give --engine {TORCH}, which reads it from disk") from error
 
 
 def _count_vram_bytes(options: ModelEngineOptions) -> int:
