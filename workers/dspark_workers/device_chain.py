@@ -79,7 +79,7 @@ class DeviceSampler:
         self._drafter = drafter
         device = drafter.device
         self._batches = sorted({pad_count(count + 1) for count in range(min(drafter.slot_count, MAX_GPU_BATCH))})
-        self._recall = recall and DeviceRecall(recall, drafter, self._batches[-1])
+        self._recall = None if recall is None else DeviceRecall(recall, drafter, self._batches[-1])
         self._vocab_size = len(drafter.draft_ids)
         self._widths = sorted({min(w, self._vocab_size) for w in (1, MATCH_SUPPORT, max_support, self._vocab_size)})
         ids = torch.tensor(drafter.draft_ids, dtype=torch.int64, device=device)

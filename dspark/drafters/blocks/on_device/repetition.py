@@ -5,7 +5,7 @@ The rules are those of `blocks.drafter`. A 3-gram match beats a 2-gram match, an
 `UNKNOWN` token.
 """
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 import numpy as np
@@ -52,7 +52,7 @@ class RepetitionBonus:
         self._logit_indices = draft_ids.new_full((vocab_size,), -1)
         self._logit_indices[draft_ids] = torch.arange(len(draft_ids), device=draft_ids.device)
         self._first_logit = first_logit
-        self._add_bonus = _add_bonus_on_torch
+        self._add_bonus: Callable[..., Tensor] = _add_bonus_on_torch
         if uses_kernels:
             from dspark.drafters.blocks.on_device.repetition_kernel import add_bonus
 
@@ -79,8 +79,7 @@ class RepetitionBonus:
         `slots` and `positions` [requests, block rows] begin with the anchor's. `previous` has the token before the
         draft, which is written into the text.
         """
-        forced: Tensor = self._add_bonus(logits, slots, positions, previous, index, self._tables, SEARCHED_TOKENS)
-        return forced
+        return self._add_bonus(logits, slots, positions, previous, index, self._tables, SEARCHED_TOKENS)
 
 
 class StagedRepetitionBonus(RepetitionBonus):

@@ -201,7 +201,8 @@ def agrees_with_torch(device: torch.device, place_count: int, width: int) -> boo
     logits[1].round_()
     temperatures = torch.tensor([0.7, 1.3], dtype=torch.float64)
     words = torch.randint(row.MASS, (2,), generator=random)
-    inputs = [each.to(device) for each in (logits, temperatures, torch.tensor([width - 1, width]), words)]
+    entries = torch.tensor([width - 1, width], device=device)
+    inputs = logits.to(device), temperatures.to(device), entries, words.to(device)
     found, expected = (draw(*inputs, width) for draw in (draw_top_k, device_rows.draw_top_k))
     has_same_places = bool(((found.places == expected.places) | (expected.counts == 0)).all())
     has_same_draws = torch.equal(found.drawn_places, expected.drawn_places) and bool(found.is_valid.all())

@@ -10,6 +10,7 @@ from unittest import mock
 
 import torch
 
+from dspark.sampling.on_device.kernels import wire_rows
 from dspark.sampling.on_device.records import RECORD_WORDS
 from dspark.sampling.on_device.sampler import DeviceSampler
 from tests.support.kernel_compilation import compiling_only
@@ -35,6 +36,8 @@ def compile_for(architecture):
     ):
         sampler = DeviceSampler(4, 4096, 16, 2, "cpu", method="block", uses_kernels=True)
         sampler.warm_up()
+        words = torch.zeros(2, dtype=torch.int64)
+        wire_rows.draw_top_k(torch.zeros(2, 4096), words.double(), words, words, 64)  # a worker's kernels
         warm_count = len(compiled)
         use_other_sizes(sampler, 4096)
     shared_bytes = [kernel.metadata.shared for kernel in compiled.values()]

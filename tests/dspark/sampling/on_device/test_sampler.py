@@ -129,6 +129,6 @@ def test_the_kernels_compile_and_fit_and_the_warm_up_compiles_all(architecture):
     pytest.importorskip("triton")
     command = [sys.executable, "-m", "tests.dspark.sampling.on_device.compile_kernels", architecture]
     (report,) = json.loads(subprocess.run(command, stdout=subprocess.PIPE, text=True, check=True).stdout)
-    assert len(report["shared_bytes"]) == 14
+    assert len(report["shared_bytes"]) == 18
     assert max(report["shared_bytes"]) <= 99 << 10
     assert report["late_count"] == 0
