@@ -1,5 +1,7 @@
 """The kernels for several residual streams. `StreamOperators` is their reference, and describes the arguments."""
 
+from typing import Any
+
 import torch
 import triton
 import triton.language as tl
@@ -108,7 +110,7 @@ def _gate_ngrams(
     tl.store(conv_inputs + offsets, _apply_norm(update, conv_gain + columns, is_feature, eps, HIDDEN), is_feature)
 
 
-_as_one_call = torch.overrides.wrap_torch_function(lambda operators, first, *others, **named: (first,))
+_as_one_call: Any = torch.overrides.wrap_torch_function(lambda operators, first, *others, **named: (first,))
 
 
 def _size_norm(stream_count: int, hidden: int) -> dict[str, int]:
@@ -158,7 +160,7 @@ class TritonStreamOperators(StreamOperators):
         stream_count, hidden = norms.key_gain.shape
         updates = torch.empty_like(streams, dtype=torch.float32)
         conv_inputs = torch.empty_like(updates)
-        tensors = streams, keys, values, updates, conv_inputs
+        arguments = keys, values, updates, conv_inputs, *norms, hidden**-0.5
         grid = (len(streams), stream_count)
-        launch(_gate_ngrams, grid, *tensors, *norms, hidden**-0.5, **_size_norm(stream_count, hidden))
+        launch(_gate_ngrams, grid, streams, *arguments, **_size_norm(stream_count, hidden))
         return updates, conv_inputs
