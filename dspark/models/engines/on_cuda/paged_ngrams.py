@@ -42,7 +42,8 @@ class NgramLookup:
             self(torch.zeros(1, self.config.size, dtype=torch.int64, device=self._device))  # compiles the kernel
         else:
             read = self._look_up
-            self._look_up = torch.overrides.wrap_torch_function(lambda windows: (windows,))(lambda x: read(x))
+            as_one_call = torch.overrides.wrap_torch_function(lambda windows: (windows,))
+            self._look_up = as_one_call(lambda windows: read(windows))
         self.is_on_disk = False
 
 

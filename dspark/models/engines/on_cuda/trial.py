@@ -251,7 +251,7 @@ def _compare_passes(device: torch.device, config: DecoderConfig) -> str | None:
     prompt = torch.randint(config.vocab_size, (_PROMPT_TOKENS,), generator=random).tolist()
 
     def run_prompt(operators: PagedOperators) -> tuple[PagedDecoder, PagedKVCache, Tensor]:
-        table = config.ngrams and _make_ngram_table(config.ngrams)
+        table = _make_ngram_table(config.ngrams) if config.ngrams else None
         network = TargetModel(
             config, weights, device=str(device), dtype=torch.bfloat16, ngram_table=table, operators=operators
         )
