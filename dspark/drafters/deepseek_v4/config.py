@@ -72,6 +72,7 @@ _SEPARATELY_READ_FIELDS = (
 )
 _TARGET_FIELDS = (
     "expert_dtype",
+    "intermediate_size",
     "kv_source_layer_ids",
     "layer_types",
     "mlp_bias",
