@@ -4,6 +4,7 @@ import os
 
 from dspark.errors import UserError
 from dspark.process.access.api_keys import key_digests, read_api_keys
+from dspark.process.files.user_folders import expand_home
 from dspark.startup.settings import HttpOptions
 
 
@@ -17,7 +18,7 @@ def check_options(http: HttpOptions, *, has_port: bool) -> None:
         if key_file is not None:
             raise UserError("--weights-key-file has no effect without --weights-dir: give both, or neither")
         return
-    if not os.path.isdir(http.weights_dir.expanduser()):
+    if not os.path.isdir(expand_home(http.weights_dir)):
         raise UserError("it is no folder", option="--weights-dir", value=http.weights_dir, remedy="create it")
     if not has_port:
         return

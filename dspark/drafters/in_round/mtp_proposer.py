@@ -23,10 +23,11 @@ from dspark.drafters.proposer import Draw, Text
 from dspark.models.config import DecoderConfig
 from dspark.models.engines.on_cuda import trial
 from dspark.models.engines.on_cuda.attention_plan import HeadSizes
+from dspark.models.engines.on_cuda.index_pages import IndexPages, list_index_shapes
 from dspark.models.engines.on_cuda.paged_attention import KeyRange, LayerPages, PagedAttention, PagedOperators
 from dspark.models.engines.on_cuda.paged_batch import PagedBatch, PagedTokens, SegmentArrays
 from dspark.models.engines.on_cuda.paged_cache import KvShape, PagedKVCache
-from dspark.models.engines.on_cuda.paged_sparse_attention import IndexPages, PagedSelector, list_index_shapes
+from dspark.models.engines.on_cuda.paged_sparse_attention import PagedSelector
 from dspark.models.engines.on_cuda.sizes import MTP_KEPT_TAPS, pad_count
 from dspark.models.engines.on_torch.hyper_layer import PassInputs
 from dspark.models.engines.on_torch.linear import Linear

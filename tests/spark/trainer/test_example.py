@@ -1,6 +1,7 @@
 """The example of a policy gradient, and the loop in the guide."""
 
 import re
+import runpy
 import subprocess
 import sys
 
@@ -25,10 +26,8 @@ def test_the_guides_loop_runs(packed_pair, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "checkpoints").mkdir()
     names = {"policy": AutoModelForCausalLM.from_pretrained(packed_pair.target), "train": train}
-    try:
-        exec(code.replace('"HuggingFaceTB/SmolLM2-135M-Instruct"', options), names)
-    finally:
-        names["llm"].close()
+    (tmp_path / "loop.py").write_text(code.replace('"HuggingFaceTB/SmolLM2-135M-Instruct"', options))
+    runpy.run_path("loop.py", names)["llm"].close()
     assert len(set(fingerprints)) == 2
 
 

@@ -6,12 +6,13 @@ import torch
 from torch import Tensor
 
 from dspark.models.engines.on_cuda.attention_plan import HeadSizes
+from dspark.models.engines.on_cuda.index_pages import IndexPages, list_index_shapes
 from dspark.models.engines.on_cuda.paged_attention import LayerPages, PagedAttention, PagedOperators, causal_keys
 from dspark.models.engines.on_cuda.paged_batch import PagedBatch, PagedTokens, SegmentArrays
 from dspark.models.engines.on_cuda.paged_cache import KvShape, PagedKVCache
 from dspark.models.engines.on_cuda.paged_ngrams import NgramLookup, PagedNgrams, find_windows
 from dspark.models.engines.on_cuda.paged_recurrence import PagedRecurrence
-from dspark.models.engines.on_cuda.paged_sparse_attention import IndexPages, PagedSelector, list_index_shapes
+from dspark.models.engines.on_cuda.paged_sparse_attention import PagedSelector
 from dspark.models.engines.on_cuda.sizes import MAX_GRAPH_TOKENS
 from dspark.models.engines.on_torch.decoder import TargetModel
 from dspark.models.engines.on_torch.recurrent_cache import RecurrentCache

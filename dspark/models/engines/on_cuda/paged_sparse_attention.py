@@ -1,11 +1,4 @@
-"""Qwen4's sparse attention over the paged KV cache: the pages of its index keys, and its reference in plain torch.
-
-An indexer has a *raw key* for each position, and a *block key* for each complete block (`config.IndexerConfig`). The
-cache holds each kind as if it were the keys and values of one head, so that it is shared, saved and restored with them:
-
-- A raw key has one half where a position's key would be, and the other half where its value would be.
-- A block key is halved likewise, and each half is spread over the positions of its block.
-"""
+"""Qwen4's sparse attention over the paged KV cache, and its reference in plain torch."""
 
 from collections.abc import Callable
 from itertools import groupby
@@ -15,29 +8,10 @@ import torch
 from torch import Tensor
 from torch.nn import functional as F
 
-from dspark.models.config import IndexerConfig
+from dspark.models.engines.on_cuda.index_pages import Addresses, IndexPages
 from dspark.models.engines.on_cuda.paged_attention import PagedAttention, PagedOperators
-from dspark.models.engines.on_cuda.paged_cache import KvShape
 from dspark.models.engines.on_cuda.sizes import PAGE_TOKENS
 from dspark.models.engines.on_torch.sparse_attention import BlockIndexer, mark_visible
-
-type Addresses = tuple[Tensor, Tensor, Tensor]
-"""The block tables, and each token's slot and position."""
-
-
-class IndexPages(NamedTuple):
-    """The pages of one layer's raw keys and block keys."""
-
-    raw: Tensor
-    blocks: Tensor
-
-
-def list_index_shapes(config: IndexerConfig | None, layers: int) -> list[KvShape]:
-    """Return the shapes in the cache of the `IndexPages` of this many attention layers."""
-    if config is None:
-        return []
-    half_dim = config.head_dim // 2
-    return [KvShape(layers, 1, half_dim), KvShape(layers, 1, half_dim // config.block_tokens)]
 
 
 class PagedSelector(NamedTuple):
@@ -108,7 +82,7 @@ def _attend_by_request(
     index_queries, raw_keys = index_inputs
     block_tables, slots, token_positions = addresses
     host_positions = token_positions.tolist()
-    attended = torch.zeros_like(queries)
+    attended: Tensor = torch.zeros_like(queries)
     rows = slice(0)
     for slot, members in groupby(slots.tolist()):
         rows = slice(rows.stop, rows.stop + len(list(members)))

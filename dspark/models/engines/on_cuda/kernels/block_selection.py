@@ -1,6 +1,6 @@
 """The indexer of sparse attention: it stores index keys, scores the blocks, and selects each token's best ones.
 
-`config.IndexerConfig` has the formulas, and `paged_sparse_attention` the layout of the pages. A block's score depends
+`config.IndexerConfig` has the formulas, and `index_pages` the layout of the pages. A block's score depends
 only on its key and on the token's queries. The selection compares integers, and so has no order to keep.
 
 A token's *candidates* are its complete blocks, from the one with its first key on. Only a drafter leaves out keys.
@@ -13,8 +13,8 @@ from torch import Tensor
 
 from dspark.models.config import IndexerConfig
 from dspark.models.engines.on_cuda import attention_plan
+from dspark.models.engines.on_cuda.index_pages import Addresses, IndexPages
 from dspark.models.engines.on_cuda.kernels.launch import launch
-from dspark.models.engines.on_cuda.paged_sparse_attention import Addresses, IndexPages
 from dspark.models.engines.on_cuda.sizes import PAGE_TOKENS
 from dspark.models.engines.on_torch.sparse_attention import BlockIndexer
 
@@ -326,6 +326,6 @@ def select(
             num_warps=4,
             num_stages=2,
         )
-        arguments = scratch, positions[turn], first_keys[turn], selected[turn], score_stride
-        launch(_select_blocks, (token_count,), *arguments, **sizes, STEP=SELECTED_SCORES_PER_STEP, num_warps=8)
+        arguments = positions[turn], first_keys[turn], selected[turn], score_stride
+        launch(_select_blocks, (token_count,), scratch, *arguments, **sizes, STEP=SELECTED_SCORES_PER_STEP, num_warps=8)
     return selected

@@ -14,8 +14,8 @@ from torch import Tensor
 
 from dspark.models.config import IndexerConfig
 from dspark.models.engines.on_cuda.attention_plan import count_tile_rows
+from dspark.models.engines.on_cuda.index_pages import Addresses
 from dspark.models.engines.on_cuda.kernels.launch import launch
-from dspark.models.engines.on_cuda.paged_sparse_attention import Addresses
 from dspark.models.engines.on_cuda.sizes import PAGE_TOKENS
 
 _SPANS_PER_BUDGET = 16

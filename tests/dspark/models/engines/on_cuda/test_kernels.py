@@ -6,13 +6,12 @@ import torch
 from dspark.models import families
 from dspark.models.config import MoeConfig
 from dspark.models.engines.on_cuda import attention_plan, trial
-from dspark.models.engines.on_cuda.target import PagedTarget
 from dspark.models.engines.on_torch.coded.experts_on_torch import Gating
 from dspark.models.engines.on_torch.kept_formats import MatrixFormat
 from dspark.models.engines.on_torch.routed_experts import ExpertProjection, ExpertWeights
 from dspark.models.segments import Segment
 from dspark.random_models.tiny_pair import write_target
-from dspark.targets.source import open_target
+from tests.dspark.models.engines.on_cuda.kernel_targets import load_kernels, logits_of
 from tests.dspark.models.family_cases import CASES, FROM_KEYS, GEMMA4, Case, published_config, random_model
 from tests.dspark.models.quantized_checkpoints import quantize
 
@@ -37,22 +36,10 @@ ODD_SIZES = {
 TOKENS = [(37 * n * n + 11) % 288 for n in range(300)]
 
 
-def load_kernels(folder):
-    from dspark.models.engines.on_cuda.triton_operators import TritonOperators
-
-    operators = TritonOperators(torch.device("cuda"))
-    return PagedTarget.load(open_target(str(folder)), device="cuda", max_positions=320, operators=operators)
-
-
 def load(case, folder):
     reference = random_model(case).to(torch.bfloat16).float()
     reference.save_pretrained(folder)
     return reference, load_kernels(folder)
-
-
-def logits_of(model, cache, segments, rows=None):
-    logits = model.forward(cache, segments, logit_rows=rows).logits
-    return torch.tensor(logits.fetch_rows(range(len(logits.argmax_ids))))
 
 
 @pytest.mark.expensive_except("qwen2", "gemma3", "smollm2-sizes", "gpt-oss", "gemma4-small", "qwen3.5-yarn")

@@ -18,7 +18,7 @@ from dspark.models.segments import Segment
 from dspark.targets.source import open_target
 from tests.dspark.drafters.mtp import qwen4_head
 from tests.dspark.models import tiny_qwen4
-from tests.dspark.models.engines.on_cuda.test_kernels import load_kernels, logits_of
+from tests.dspark.models.engines.on_cuda.kernel_targets import load_kernels, logits_of
 from tests.dspark.models.tiny_qwen4 import TOKENS, TWO_LAYERS
 from tests.spark.cuda_runner.rigs import cuda_rig, logprobs_of
 from tests.support.kernel_gpu import IS_INTERPRETED
