@@ -72,11 +72,12 @@ class OfflineBatch:
         """Return a result for each row. Any exception gets the same list as its attribute `results`."""
         bar_options = {"total": len(self.rows), "unit": "prompt", "miniters": 1, "disable": not use_tqdm}
         try:
-            if self.raise_errors and len(self.rows) > 1:
-                with _ProgressBar(desc="Checking", delay=_CHECK_BAR_DELAY_S, **bar_options) as bar:
-                    self._send_rows(bar, validate_only=True)
-            with _ProgressBar(desc="Generating", **bar_options) as bar:
-                self._send_rows(bar, validate_only=False)
+            with self.engine.running_batch():
+                if self.raise_errors and len(self.rows) > 1:
+                    with _ProgressBar(desc="Checking", delay=_CHECK_BAR_DELAY_S, **bar_options) as bar:
+                        self._send_rows(bar, validate_only=True)
+                with _ProgressBar(desc="Generating", **bar_options) as bar:
+                    self._send_rows(bar, validate_only=False)
             self._decode_logprobs()
             if self._ignored_fields:
                 names = ", ".join(sorted(self._ignored_fields))

@@ -18,8 +18,8 @@ import sys
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Iterable, Mapping
-from contextlib import suppress
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import contextmanager, suppress
 from dataclasses import asdict, dataclass
 from http import HTTPStatus
 from typing import Any
@@ -86,7 +86,7 @@ class EngineClient:
         self._quiet = quiet
         self._is_closed = False
         self._request_ids = itertools.count()
-        self._batch_lock = threading.Lock()
+        self._batch_lock = threading.RLock()
         self._running_batch: object | None = None
         self._call_replies: dict[int, queue.SimpleQueue[dict[str, Any]]] = {}
         """The place for the reply to each request of `call`, by its id."""
@@ -135,7 +135,6 @@ class EngineClient:
 
         with self._batch_lock:
             try:
-                self._running_batch = object()
                 for key, request in requests:
                     while in_flight and not has_room(in_flight, request):
                         deliver_next()
@@ -151,6 +150,15 @@ class EngineClient:
                     with suppress(Exception):  # the first error is the one to report
                         deliver(message)
                 raise
+
+    @contextmanager
+    def running_batch(self) -> Iterator[None]:
+        """Make all exchanges in the block one batch, for which other threads wait, and which they abort as a whole."""
+        self._require_owner()
+        with self._batch_lock:
+            try:
+                self._running_batch = object()
+                yield
             finally:
                 self._running_batch = None
 
@@ -169,10 +177,16 @@ class EngineClient:
             raise reply.to_exception(path)
         return dict(reply.body)
 
-    def call_between_batches(self, path: str, body: Mapping[str, object]) -> dict[str, Any]:
+    def call_between_batches(
+        self, path: str, body: Mapping[str, object], while_waiting: Callable[[], object] = lambda: None
+    ) -> dict[str, Any]:
         """Wait for any batch of another thread to end, and `call` before the next begins."""
-        with self._batch_lock:
+        while not self._batch_lock.acquire(timeout=_REPEAT_INTERVAL_S):
+            while_waiting()
+        try:
             return self.call(path, body)
+        finally:
+            self._batch_lock.release()
 
     def call_until_batch_ends(self, path: str, body: Mapping[str, object]) -> None:
         """Repeat a `call` while the current batch runs, since that submits more requests whenever some end."""

@@ -161,9 +161,11 @@ class LLM:
     def pause_generation(self, *, mode: Literal["abort", "wait"] = "abort", clear_cache: bool = True) -> None:
         """Abort another thread's batch or wait for it, and make later batches raise until `resume_generation`."""
         self._require_weights_dir()
-        if mode == "abort":
-            self.abort_requests()
-        self._engine.call_between_batches(f"/pause?{urlencode({'mode': mode, 'clear_cache': bool(clear_cache)})}", {})
+        path = f"/pause?{urlencode({'mode': mode, 'clear_cache': bool(clear_cache)})}"
+        if mode == "abort":  # also each further batch that another thread begins first
+            self._engine.call_between_batches(path, {}, while_waiting=lambda: self._engine.call("/abort_requests", {}))
+        else:
+            self._engine.call_between_batches(path, {})
 
     def resume_generation(self) -> None:
         """End a pause."""

@@ -28,7 +28,9 @@ from dspark.models.files.file_cache import FileVersion
 from dspark.models.files.mapped_pages import read_once
 from dspark.models.files.weight_files import weight_files
 from dspark.models.segments import Target
+from dspark.models.text.tokenizer import ChatTokenizer
 from dspark.process.memory import host_memory
+from dspark.targets import token_table
 from dspark.targets.source import DirectorySource
 
 type Commit = Callable[[], None]
@@ -93,6 +95,27 @@ def open_checkpoint(running_engine: ModelEngine, folder: Path, weights_digest: s
     if weights_digest not in (None, checkpoint.weights_digest):
         raise CheckpointError(f"{folder} has other weights than expected: give all machines the same, unchanged files")
     return checkpoint
+
+
+def compare_tokens(checkpoint: Checkpoint, running: ChatTokenizer) -> None:
+    """Raise CheckpointError if the checkpoint has a tokenizer in which an id stands for another token.
+
+    It may have further tokens, since transformers saves those too that only the model's tokenizer_config.json lists.
+    """
+    if not (checkpoint.folder / "tokenizer.json").is_file():
+        return
+    try:
+        new = token_table.of_target(checkpoint.engine.source)
+    except (UserError, OSError) as error:
+        raise CheckpointError(str(error)) from None
+    for token, (new_piece, running_piece) in enumerate(zip(new.pieces, running.pieces, strict=False)):
+        new_bytes = new_piece or new.special_texts.get(token, "").encode()
+        running_bytes = running_piece or running.special_texts.get(token, "").encode()
+        if new_bytes and running_bytes and new_bytes != running_bytes:
+            raise CheckpointError(
+                f"it has another tokenizer, with {new_bytes!r} instead of {running_bytes!r} as token {token}: "
+                "start another server for it"
+            )
 
 
 def stage_weights(checkpoint: Checkpoint, target: Target, load: Callable[[ModelEngine], Target]) -> Commit:

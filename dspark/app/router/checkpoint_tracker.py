@@ -16,7 +16,7 @@ from dspark.app.router.replica_link import ReplicaLink
 from dspark.models.identity import FIRST_WEIGHTS_FACT, WEIGHTS
 from dspark_spark.http.settings import EndpointSettings
 from dspark_spark.http.trainer import api, paths
-from dspark_spark.http.trainer.gate import AnswerGate
+from dspark_spark.http.trainer.gate import AnswerGate, GatedAnswer
 from dspark_spark.requests.errors import JSON_TYPE, ApiError
 
 logger = logging.getLogger(__name__)
@@ -24,6 +24,7 @@ logger = logging.getLogger(__name__)
 CALL_TIMEOUT_S = 3600.0
 """The limit on a call to a replica, which may load a large model. The fleet ends a call to a frozen one much sooner."""
 CATCH_UP_RETRY_S = 5.0
+_GATE_POLL_S = 0.01
 
 type CallOutcome = dict[str, Any] | ApiError
 """A replica's answer, or its refusal."""
@@ -49,11 +50,24 @@ class _TrainedReplica(NamedTuple):
     first_weights_digest: str
 
 
+def needs_replica(answer: GatedAnswer) -> bool:
+    """Return whether a request is in the router's queue, or waits for its replica and not for a slow client."""
+    return answer.is_inside and not answer.waits_for_client
+
+
+class _FleetGate(AnswerGate):
+    """A router's gate. It waits for no slow client, since the replicas' own gates keep answers from mixing weights."""
+
+    async def _await_answers(self) -> None:
+        while any(map(needs_replica, self.select())):  # polled, since an event would be set for each token
+            await asyncio.sleep(_GATE_POLL_S)
+
+
 class CheckpointTracker:
     """The state of one fleet whose replicas have `--weights-dir`. Only the router's event loop may use it."""
 
     def __init__(self) -> None:
-        self.gate = AnswerGate(EndpointSettings())
+        self.gate: AnswerGate = _FleetGate(EndpointSettings())
         self.reload_lock = asyncio.Lock()
         self._replicas: dict[str, _TrainedReplica] = {}
         self._latest: dict[str, _LatestCheckpoint] = {}

@@ -8,6 +8,7 @@ finish while every replica still has the old weights, so a stream whose replica 
 """
 
 import asyncio
+import logging
 from collections.abc import Mapping
 from typing import Any
 
@@ -18,15 +19,17 @@ from starlette.types import ASGIApp, Scope
 
 from dspark.app.forwarding.exchange import Headers
 from dspark.app.forwarding.model_choice import require_name
-from dspark.app.router.checkpoint_tracker import CallOutcome, ReplicaCall
+from dspark.app.router.checkpoint_tracker import CallOutcome, ReplicaCall, needs_replica
 from dspark.app.router.fleet import ReplicaFleet
 from dspark.app.router.models import RouterModels
 from dspark_spark.http.settings import EndpointSettings
 from dspark_spark.http.trainer import api, paths
 from dspark_spark.http.trainer.dispatch import TrainerDispatch, build_trainer_app
-from dspark_spark.http.trainer.gate import AnswerGate, find_gated_answer
+from dspark_spark.http.trainer.gate import AnswerGate, GatedAnswer, find_gated_answer, run_to_end
 from dspark_spark.requests import router_protocol
 from dspark_spark.requests.errors import ApiError, bad_request, json_response, unavailable
+
+logger = logging.getLogger(__name__)
 
 _ABORT_INTERVAL_S = 0.05
 _RETRY_AFTER_S = 1
@@ -56,14 +59,18 @@ class _RouterTrainer:
 
     def __init__(self, models: RouterModels) -> None:
         self._models = models
+        self._repeated_aborts: set[asyncio.Task[None]] = set()
 
     async def reload_weights(self, request: Request) -> Response:
         fleet, key_headers = await self._authorize(request)
         fields = await api.read_reload(request)
         check_headers = [*key_headers, (router_protocol.CHECK_HEADER, b"1")]
-        await _call_all(fleet, ReplicaCall("POST", paths.RPC_PATH, check_headers, msgspec.json.encode(fields)))
-        # A trainer that disconnects must not leave the replicas with different weights.
-        answers = await asyncio.shield(_reload(fleet, fields, key_headers))
+        checks = await _call_all(fleet, ReplicaCall("POST", paths.RPC_PATH, check_headers, msgspec.json.encode(fields)))
+        if len({check["weights_digest"] for check in checks}) > 1:
+            message = "the old weights go on serving, because the replicas see different files at this path"
+            raise bad_request(f"{message}: give all hosts the same", "weights_path", "invalid_checkpoint")
+        async with fleet.checkpoints.reload_lock, fleet.checkpoints.gate.closed(fields.answers_timeout_s):
+            answers = await run_to_end(_reload(fleet, fields, key_headers))
         return json_response({"results": [answer["results"][0] for answer in answers]})
 
     async def pause(self, request: Request) -> Response:
@@ -72,15 +79,9 @@ class _RouterTrainer:
         clears_cache = api.read_flag(request, "clear_cache", default=True)
         gate = fleet.checkpoints.gate
         gate.is_paused = True
-        emptying = asyncio.create_task(gate.wait_until_empty(api.ANSWERS_TIMEOUT_S))
-        try:
-            # Each abort makes room on the replicas for requests from the router's queue, which must be aborted too.
-            while mode == "abort" and not emptying.done():
-                await _call_all(fleet, ReplicaCall("POST", paths.ABORT_PATH, key_headers, b"{}"))
-                await asyncio.wait([emptying], timeout=_ABORT_INTERVAL_S)
-            await emptying
-        finally:
-            emptying.cancel()
+        if mode == "abort":
+            await self._abort(fleet, key_headers, [])
+        await gate.wait_until_paused(api.ANSWERS_TIMEOUT_S)
         target = f"{paths.PAUSE_PATH}?mode={mode}&clear_cache={clears_cache}"
         await _call_all(fleet, ReplicaCall("POST", target, key_headers))
         return json_response({"status": "paused"})
@@ -99,14 +100,24 @@ class _RouterTrainer:
 
     async def abort(self, request: Request) -> Response:
         fleet, key_headers = await self._authorize(request)
-        body = msgspec.json.encode(await api.read_abort(request))
-        answers = await _call_all(fleet, ReplicaCall("POST", paths.ABORT_PATH, key_headers, body))
-        return json_response({"status": "aborted", "aborted": sum(answer["aborted"] for answer in answers)})
+        fields = await api.read_abort(request)
+        aborted_count = await self._abort(fleet, key_headers, fields.request_ids or [])
+        return json_response({"status": "aborted", "aborted": aborted_count})
 
     async def reset_prefix_cache(self, request: Request) -> Response:
         call = ReplicaCall("POST", f"{paths.RESET_PATH}?{request.query_params}", _select_key_headers(request))
         answers = await _call_all(self._find_fleet(request), call)
         return json_response({"success": all(answer["success"] for answer in answers)})
+
+    async def _abort(self, fleet: ReplicaFleet, key_headers: Headers, request_ids: list[str]) -> int:
+        """Abort the requests with these ids, or else all. Return their number. Raises ApiError."""
+        answers = list(filter(needs_replica, fleet.checkpoints.gate.select(request_ids)))
+        task = asyncio.create_task(_repeat_abort(fleet, key_headers, answers))
+        self._repeated_aborts.add(task)
+        task.add_done_callback(self._repeated_aborts.discard)
+        results = await _call_all(fleet, _make_abort_call(key_headers, request_ids))
+        # Only the router knows its queue, and only the replicas know the ids of answers.
+        return max(len(answers), sum(result["aborted"] for result in results))
 
     def _find_fleet(self, request: Request) -> ReplicaFleet:
         """Return the fleet of the trained model. If there are several, the query must name it. Raises ApiError."""
@@ -127,14 +138,35 @@ class _RouterTrainer:
 
 
 async def _reload(fleet: ReplicaFleet, fields: api.ReloadRequest, key_headers: Headers) -> list[dict[str, Any]]:
-    """Load a validated checkpoint on all replicas, and return their answers. Raises ApiError."""
+    """Load a validated checkpoint on all replicas, and return their answers. Raises ApiError if none has loaded it.
+
+    Otherwise only the new weights serve, so one that has refused them must catch up like one that was down.
+    """
     tracker = fleet.checkpoints
-    async with tracker.reload_lock, tracker.gate.closed(fields.answers_timeout_s):
-        outcomes = await tracker.reload_all(fields, key_headers)
-        if updated_urls := {url for url, outcome in outcomes.items() if isinstance(outcome, dict)}:
-            for url in set(tracker.urls) - updated_urls:
-                fleet.suspend(fleet.scheduler.replicas[url])
+    outcomes = await tracker.reload_all(fields, key_headers)
+    answers = {url: outcome for url, outcome in outcomes.items() if isinstance(outcome, dict)}
+    if not answers:
         return _require_answers(outcomes)
+    for url in tracker.urls:
+        if url not in answers:
+            fleet.suspend(fleet.scheduler.replicas[url])
+        if isinstance(refusal := outcomes.get(url), ApiError):
+            logger.warning("%s", refusal.body.error.message)
+    return list(answers.values())
+
+
+async def _repeat_abort(fleet: ReplicaFleet, key_headers: Headers, answers: list[GatedAnswer]) -> None:
+    """Abort these requests until they have ended. One in the router's queue gets its answer only from a replica."""
+    while True:
+        await asyncio.sleep(_ABORT_INTERVAL_S)
+        answers = list(filter(needs_replica, answers))
+        if not answers:
+            return
+        await fleet.checkpoints.call_all(_make_abort_call(key_headers, [answer.request_id for answer in answers]))
+
+
+def _make_abort_call(key_headers: Headers, request_ids: list[str]) -> ReplicaCall:
+    return ReplicaCall("POST", paths.ABORT_PATH, key_headers, msgspec.json.encode(api.AbortRequest(request_ids)))
 
 
 async def _call_all(fleet: ReplicaFleet, call: ReplicaCall) -> list[dict[str, Any]]:

@@ -60,6 +60,7 @@ class WeightUpdates:
         self._gate: AnswerGate | None = None
         self._was_paused = False
         """Whether generation was paused when the previous engine ended."""
+        self._has_lost_checkpoint = False
         self._spark: LoadedVerifier | None = None
         self._on_new_weights: Callable[[], None] = lambda: None
         self._wrap_app: Callable[[Starlette], None] | None = None
@@ -80,7 +81,8 @@ class WeightUpdates:
             try:
                 self._replace_weights(self._reopen(self._latest), spark.engine.core.model)
             except CheckpointError as error:
-                say(f"warning: the weights of the server's start answer again, because {error}")
+                say(f"warning: requests are refused until the trainer loads a checkpoint, because {error}")
+                self._has_lost_checkpoint = True
                 self._latest = None
         self._publish(self.state if self._latest else api.CheckpointState())
 
@@ -103,6 +105,7 @@ class WeightUpdates:
         if self._wrap_app is None:
             gate = AnswerGate(settings, self._verifier.engine.cancel)
             gate.is_paused = self._was_paused
+            gate.has_lost_checkpoint = self._has_lost_checkpoint
             self._gate = gate
             trainer_app = build_trainer_app(TrainerRoutes(self, gate), settings, self._key_file)
             self._wrap_app = lambda app: app.add_middleware(TrainerDispatch, trainer_app=trainer_app, gate=gate)
@@ -120,7 +123,9 @@ class WeightUpdates:
             raise CheckpointError(f"it is not within --weights-dir: save it in {self._folder}")
         if not os.path.isdir(folder):
             raise CheckpointError(f"{folder} is no folder: name one with a config.json and safetensors files")
-        return checkpoints.open_checkpoint(self._first_engine, folder)
+        checkpoint = checkpoints.open_checkpoint(self._first_engine, folder)
+        checkpoints.compare_tokens(checkpoint, self._verifier.tokenizer)
+        return checkpoint
 
     def has_weights_of(self, checkpoint: Checkpoint) -> bool:
         return checkpoint.weights_digest == self._verifier.facts[WEIGHTS.fact]
@@ -133,6 +138,9 @@ class WeightUpdates:
 
     def record(self, checkpoint: Checkpoint, serial: int) -> None:
         self._latest = checkpoint
+        self._has_lost_checkpoint = False
+        if self._gate is not None:
+            self._gate.has_lost_checkpoint = False
         self._publish(api.CheckpointState(serial, checkpoint.folder.relative_to(self._folder).as_posix()))
 
     def reset_prefix_cache(self, *, resets_running: bool) -> Future[bool]:

@@ -1,6 +1,8 @@
 """A target that has taken a checkpoint computes what one does that was loaded from it, on every engine."""
 
+import json
 import shutil
+from contextlib import nullcontext
 from copy import replace
 
 import numpy as np
@@ -69,6 +71,27 @@ def test_a_cpu_target_changes_at_the_commit_and_no_longer_needs_the_files(first,
 def test_a_damaged_checkpoint_is_refused_with_its_cause(first, tmp_path, damage):
     with pytest.raises(CheckpointError, match=DAMAGES[damage][1]):
         open_checkpoint(open_engine(first), write_damaged(tmp_path / "step", first, damage))
+
+
+@pytest.mark.parametrize("change", ["swapped", "swapped-special", "added", "left-out"])
+def test_only_a_tokenizer_that_gives_an_id_another_meaning_is_refused(first, tmp_path, change):
+    file = write_step(tmp_path / "step", first, seed=1) / "tokenizer.json"
+    fields = json.loads(file.read_text())
+    vocab, added = fields["model"]["vocab"], fields["added_tokens"]
+    if change == "swapped":
+        vocab["a"], vocab["b"] = vocab["b"], vocab["a"]
+    elif change == "swapped-special":
+        added[0]["content"], added[1]["content"] = added[1]["content"], added[0]["content"]
+    else:
+        added.append(added[-1] | {"id": added[-1]["id"] + 1, "content": "<think>"})
+    file.write_text(json.dumps(fields))
+    if change == "left-out":
+        file.unlink()
+    engine = open_engine(first)
+    checkpoint = open_checkpoint(engine, file.parent)
+    is_refused = change.startswith("swapped")
+    with pytest.raises(CheckpointError, match="another tokenizer") if is_refused else nullcontext():
+        checkpoints.compare_tokens(checkpoint, engine.source.tokenizer())
 
 
 def test_files_that_change_after_their_check_are_refused(first, tmp_path):

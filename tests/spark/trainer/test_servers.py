@@ -2,6 +2,7 @@
 
 import json
 import re
+import shutil
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
@@ -291,6 +292,19 @@ def test_all_ranks_take_new_weights_and_keep_them_when_one_is_killed(packed_pair
         assert group.score() == (fingerprint, logprobs)
 
 
+@pytest.mark.expensive
+def test_ranks_that_have_lost_the_checkpoint_do_not_answer_with_the_weights_of_the_start(packed_pair, steps):
+    with serving(packed_pair.target, steps, "--tensor-parallel-size=2", "--num-speculative-tokens=0") as group:
+        fingerprint = group.load(shutil.copytree(steps / "step-2", steps / "deleted"))
+        shutil.rmtree(steps / "deleted")
+        (rank,) = group.process.children()
+        rank.kill()
+        wait_until(lambda: (answer := group.complete()).is_success or "checkpoint_lost" in answer.text)
+        assert group.complete().status_code == 503
+        group.load("step-2")
+        assert group.score()[0] == fingerprint
+
+
 def test_the_router_updates_all_replicas_and_a_killed_one_catches_up(packed_pair, steps):
     options = ["--data-parallel-size=2", "--num-speculative-tokens=0"]
     with private_network(), serving(packed_pair.target, steps, *options) as router:
@@ -332,6 +346,10 @@ def test_the_python_api_has_the_same_calls(llm, steps):
     assert generate()[0].num_cached_tokens == 0
 
     with ThreadPoolExecutor() as pool:
+        batch = pool.submit(generate, 200, max_tokens=1700)
+        wait_until(lambda: llm._engine._running_batch)  # its prompts are still being checked
+        llm.abort_requests()
+        assert batch.result()[-1].outputs[0].finish_reason == "abort"
         batch = pool.submit(generate, 200, max_tokens=1700, logprobs=0)
         wait_until(lambda: llm._engine.call("/ready")["engine"]["load"]["running"])
         llm.pause_generation()

@@ -79,12 +79,14 @@ class TrainerDispatch:
             return
         answer = scope[SCOPE_KEY] = GatedAnswer(self._gate, scope)
 
-        async def send_with_final_identity(message: Message) -> None:
+        async def send_answer(message: Message) -> None:
             if message["type"] == "http.response.start" and message["status"] == 200 and answer.final_identity:
                 MutableHeaders(scope=message)[identity.HEADER] = answer.final_identity
+            answer.waits_for_client = True
             await send(message)
+            answer.waits_for_client = False
 
         try:
-            await self._app(scope, receive, send_with_final_identity)
+            await self._app(scope, receive, send_answer)
         finally:
             answer.leave()

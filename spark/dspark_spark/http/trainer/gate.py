@@ -12,8 +12,9 @@ Everything here runs in the event loop.
 """
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Collection
+from collections.abc import AsyncIterator, Callable, Collection, Coroutine
 from contextlib import asynccontextmanager
+from typing import Any
 
 from starlette.types import Scope
 
@@ -33,6 +34,8 @@ class AnswerGate:
         self.cancel_choice = cancel_choice
         self.is_paused = False
         """Whether new requests are refused."""
+        self.has_lost_checkpoint = False
+        """Whether the engine lacks the weights that the trainer has loaded last. Requests are then refused."""
         self._answers: set[GatedAnswer] = set()
         self._is_open = asyncio.Event()
         self._is_open.set()
@@ -43,12 +46,15 @@ class AnswerGate:
         return len(self._answers)
 
     async def add(self, answer: GatedAnswer) -> None:
-        """Let a request in, once any change of weights is over. Raises ApiError 503 if generation is paused."""
+        """Let a request in, once any change of weights is over. Raises ApiError 503."""
         while not (self._is_open.is_set() or self.is_paused):
             await self._is_open.wait()
         if self.is_paused:
             message = "the trainer has paused generation; try again after it has resumed"
             raise unavailable(message, "generation_paused", self.settings.retry_after_s)
+        if self.has_lost_checkpoint:
+            message = "the server has lost the trainer's checkpoint; try again after the trainer has loaded one"
+            raise unavailable(message, "checkpoint_lost", self.settings.retry_after_s)
         self._answers.add(answer)
         self._is_empty.clear()
 
@@ -57,10 +63,14 @@ class AnswerGate:
         if not self._answers:
             self._is_empty.set()
 
+    def select(self, request_ids: Collection[str] = ()) -> list[GatedAnswer]:
+        """Return the requests with these ids, or else all."""
+        wanted_ids = set(request_ids)
+        return [answer for answer in self._answers if not wanted_ids or not wanted_ids.isdisjoint(answer.ids)]
+
     def abort(self, request_ids: Collection[str] = ()) -> int:
         """Abort the requests with these ids, or else all. Return their number."""
-        wanted_ids = set(request_ids)
-        answers = [answer for answer in self._answers if not wanted_ids or not wanted_ids.isdisjoint(answer.ids)]
+        answers = self.select(request_ids)
         for answer in answers:
             answer.abort()
         return len(answers)
@@ -68,10 +78,16 @@ class AnswerGate:
     async def wait_until_empty(self, timeout_s: float) -> None:
         """Wait until all requests have left. Raises ApiError 409."""
         try:
-            await asyncio.wait_for(self._is_empty.wait(), timeout_s)
+            await asyncio.wait_for(self._await_answers(), timeout_s)
         except TimeoutError:
             message = f"{len(self)} of the requests still run after {timeout_s:g} s; end them with POST /abort_requests"
             raise ApiError(409, message, code="requests_running") from None
+
+    async def wait_until_paused(self, timeout_s: float) -> None:
+        """Wait until all requests have left a gate that `is_paused`. Raises ApiError 409."""
+        await self.wait_until_empty(timeout_s)
+        if not self.is_paused:
+            raise ApiError(409, "generation was resumed while this pause waited for requests", code="pause_superseded")
 
     @asynccontextmanager
     async def closed(self, timeout_s: float) -> AsyncIterator[None]:
@@ -86,6 +102,9 @@ class AnswerGate:
         finally:
             self._is_open.set()
 
+    async def _await_answers(self) -> None:
+        await self._is_empty.wait()
+
 
 class GatedAnswer:
     """One HTTP request's way through the gate. A request that needs no model never enters."""
@@ -93,13 +112,19 @@ class GatedAnswer:
     def __init__(self, gate: AnswerGate, scope: Scope) -> None:
         self.gate = gate
         """A router has a gate for each model, and sets this before the request enters."""
+        self.is_inside = False
+        self.waits_for_client = False
+        """Whether a part of the answer is being sent. Other tasks see this only if the client reads slowly."""
         self._record = access_record(scope)
-        self._is_inside = False
         self._is_aborted = False
         self._on_abort: Callable[[], None] = lambda: None
         self._final_fingerprint: str | None = None
         self.final_identity: str | None = None
         """The text of the identity of the model that has answered, once the request has left."""
+
+    @property
+    def request_id(self) -> str:
+        return str(self._record["request_id"])
 
     @property
     def ids(self) -> set[object]:
@@ -111,14 +136,14 @@ class GatedAnswer:
 
     async def enter(self) -> None:
         """Enter the gate, unless the request is inside already. Raises ApiError 503."""
-        if not self._is_inside:
+        if not self.is_inside:
             await self.gate.add(self)
-            self._is_inside = True
+            self.is_inside = True
 
     def leave(self) -> None:
         """Leave the gate, if the request is inside."""
-        if self._is_inside:
-            self._is_inside = False
+        if self.is_inside:
+            self.is_inside = False
             self._on_abort = lambda: None
             self._final_fingerprint = self.gate.settings.current_fingerprint()
             self.final_identity = str(self.gate.settings.identify_model())
@@ -135,6 +160,17 @@ class GatedAnswer:
     def abort(self) -> None:
         self._is_aborted = True
         self._on_abort()
+
+
+async def run_to_end[Result](change: Coroutine[Any, Any, Result]) -> Result:
+    """Run a change of weights. A cancellation, as by a trainer that disconnects, takes effect only after its end."""
+    task = asyncio.create_task(change)
+    try:
+        await asyncio.wait([task])
+    except asyncio.CancelledError:
+        await asyncio.wait([task])
+        raise
+    return task.result()
 
 
 def find_gated_answer(scope: Scope) -> GatedAnswer | None:

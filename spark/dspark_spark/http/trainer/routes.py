@@ -13,7 +13,7 @@ from dspark.errors import GroupBrokenError
 from dspark.targets.checkpoints import Checkpoint, CheckpointError
 from dspark_spark.http.admission import is_validate_only
 from dspark_spark.http.trainer import api
-from dspark_spark.http.trainer.gate import AnswerGate
+from dspark_spark.http.trainer.gate import AnswerGate, run_to_end
 from dspark_spark.requests.errors import ApiError, bad_request, json_response, unavailable
 
 logger = logging.getLogger(__name__)
@@ -58,9 +58,8 @@ class TrainerRoutes:
         try:
             checkpoint = await asyncio.to_thread(self._engine.open_checkpoint, fields.kwargs.weights_path)
             if is_validate_only(request):
-                return json_response({})
-            # A trainer that disconnects must not open the gate while the engine still loads.
-            result = await asyncio.shield(self._load(checkpoint, _read_serial(request), fields.answers_timeout_s))
+                return json_response({"weights_digest": checkpoint.weights_digest})
+            result = await self._load(checkpoint, _read_serial(request), fields.answers_timeout_s)
         except CheckpointError as error:
             message = f"the old weights go on serving, because the checkpoint cannot be loaded: {error}"
             raise bad_request(message, "weights_path", "invalid_checkpoint") from None
@@ -73,7 +72,7 @@ class TrainerRoutes:
         self._gate.is_paused = True
         if mode == "abort":
             self._gate.abort()
-        await self._gate.wait_until_empty(api.ANSWERS_TIMEOUT_S)
+        await self._gate.wait_until_paused(api.ANSWERS_TIMEOUT_S)
         if clears_cache:
             await self._await_engine(self._engine.reset_prefix_cache(resets_running=True))
         return json_response({"status": "paused"})
@@ -101,23 +100,32 @@ class TrainerRoutes:
         return json_response({"success": is_reset})
 
     async def _load(self, checkpoint: Checkpoint, serial: int | None, timeout_s: float) -> dict[str, str]:
-        """Load a checkpoint, and return the fields that name the model. `serial` is given by a router."""
+        """Load a checkpoint, and return the fields that name the model. `serial` is given by a router.
+
+        A trainer that disconnects while requests still run gives up the checkpoint, and holds up no one.
+        """
         engine = self._engine
         async with self._reload_lock:
             if serial is not None and serial < engine.state.serial:
                 raise ApiError(409, "a later checkpoint has been loaded meanwhile", code="checkpoint_superseded")
-            if not engine.has_weights_of(checkpoint):
+            serial = serial or engine.state.serial + 1
+            if engine.has_weights_of(checkpoint):
+                engine.record(checkpoint, serial)
+            else:
                 async with self._gate.closed(timeout_s):
-                    started_s = time.monotonic()
-                    await self._await_engine(engine.load(checkpoint))
-                logger.info("loaded the weights of %s in %.2f s", checkpoint.folder, time.monotonic() - started_s)
-            engine.record(checkpoint, serial or engine.state.serial + 1)
+                    await run_to_end(self._replace_weights(checkpoint, serial))
             settings = self._gate.settings
             return {
                 "weights_digest": checkpoint.weights_digest,
                 "model_identity": str(settings.identify_model()),
                 "system_fingerprint": settings.current_fingerprint(),
             }
+
+    async def _replace_weights(self, checkpoint: Checkpoint, serial: int) -> None:
+        started_s = time.monotonic()
+        await self._await_engine(self._engine.load(checkpoint))
+        self._engine.record(checkpoint, serial)
+        logger.info("loaded the weights of %s in %.2f s", checkpoint.folder, time.monotonic() - started_s)
 
     async def _await_engine[Result](self, future: Future[Result]) -> Result:
         try:
