@@ -8,7 +8,8 @@ Invariants:
   holds no more of the budget than it has sent.
 - Nothing waits for the budget. A request that does not fit gets 503 at once, and frees its share for the others.
 - A request that has reached the engine is never refused. If its answer outgrows the budget, later requests are.
-- Bulk requests and large files cannot use the whole budget, so ordinary requests still fit beside them.
+- Ordinary requests have a reserve beyond the budget. Large files cannot use it, and neither can bulk requests, however
+  far they exceed the budget.
 - A small request is never refused, and every request fits into an empty budget.
 """
 
@@ -32,6 +33,8 @@ _SHARE_KEY = "dspark.body_share"
 class _Budget(Struct):
     settings: EndpointSettings
     used_bytes: int = 0
+    bulk_bytes: int = 0
+    """The part of `used_bytes` that bulk requests hold."""
 
 
 class BodyShare:
@@ -56,12 +59,14 @@ class BodyShare:
     def resize(self, body_bytes: int) -> None:
         """Hold a body of `body_bytes` from now on. Raises ApiError 503 if it does not fit."""
         self.check(body_bytes)
-        self._budget.used_bytes += body_bytes - self._body_bytes
+        self._count(body_bytes - self._body_bytes)
         self._body_bytes = body_bytes
 
     def set_sequence_count(self, sequence_count: int) -> None:
         """Take note of the request's choices, documents or inputs, which tell whether it is a bulk request."""
-        self._is_bulk = find_size_class(sequence_count) > 0
+        if find_size_class(sequence_count) > 0 and not self._is_bulk:
+            self._is_bulk = True
+            self._budget.bulk_bytes += self._body_bytes + self._derived_bytes
 
     def add(self, size_bytes: int) -> None:
         """Hold `size_bytes` more. Raises ApiError 503 if they do not fit."""
@@ -87,7 +92,12 @@ class BodyShare:
 
     def _charge(self, size_bytes: int) -> None:
         self._derived_bytes += size_bytes
+        self._count(size_bytes)
+
+    def _count(self, size_bytes: int) -> None:
         self._budget.used_bytes += size_bytes
+        if self._is_bulk:
+            self._budget.bulk_bytes += size_bytes
 
     def _require_room(self, body_bytes: int, derived_bytes: int) -> None:
         settings = self._budget.settings
@@ -98,7 +108,7 @@ class BodyShare:
         limit_bytes = settings.body_budget_bytes
         max_ordinary_bytes = max(settings.max_body_bytes, settings.text_reserve_bytes // _ORDINARY_REQUESTS_IN_RESERVE)
         if not self._is_bulk and body_bytes <= settings.max_body_bytes and size_bytes <= max_ordinary_bytes:
-            limit_bytes += settings.text_reserve_bytes
+            limit_bytes = max(limit_bytes, self._budget.bulk_bytes) + settings.text_reserve_bytes
         others_bytes = self._budget.used_bytes - self._body_bytes - self._derived_bytes
         if others_bytes + size_bytes > limit_bytes:
             message = "the requests in progress fill the server's memory for requests; try again later, or send less"

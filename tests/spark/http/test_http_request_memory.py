@@ -104,6 +104,22 @@ def test_bulk_requests_are_refused_while_ordinary_ones_still_fit(bulk):
         assert endpoint.complete(user="u" * 500_000).is_success
 
 
+def test_a_bulk_request_that_exceeds_the_budget_leaves_the_reserve_to_ordinary_ones(charged_bytes):
+    settings = EndpointSettings(max_body_bytes=MIB, body_budget_bytes=4 * MIB, text_reserve_bytes=MIB)
+    bulk = {"prompt": "a", "n": 64, "max_tokens": 100, "logprobs": 5}
+    ordinary = {"prompt": "a", "user": "u" * 600_000}
+    with running_endpoint(settings) as endpoint, ExitStack() as waiting:
+        endpoint.engine.scripts = {"a": [threading.Event()]}
+        with send(endpoint, TEXT, json.dumps(bulk)):
+            assert wait_until(lambda: endpoint.engine.running == 16)
+            assert endpoint.complete(user=ordinary["user"]).is_success
+            waiting.enter_context(send(endpoint, TEXT, json.dumps(ordinary)))
+            assert wait_until(lambda: endpoint.engine.running == 17)
+            assert [endpoint.post(TEXT, fields).status_code for fields in (bulk, ordinary)] == [503, 503]
+        assert wait_until(lambda: charged_bytes() < MIB)
+        assert endpoint.complete(user=ordinary["user"]).is_success
+
+
 def test_a_request_that_exceeds_the_budget_alone_is_served():
     with running_endpoint(EndpointSettings(body_budget_bytes=MIB, text_reserve_bytes=0)) as endpoint:
         assert endpoint.complete(n=64, max_tokens=100, logprobs=5).is_success
