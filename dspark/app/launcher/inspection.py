@@ -288,6 +288,7 @@ def _inspect_target(
         "digest": source.identity(),
         "model_identity": _identify(source),
         "name": source.name,
+        "is_embedding_model": is_embedding_model,
         **weight_bytes,
         **_sharding_error(source, ranks // options.pipeline_stages, "ranks"),
     }

@@ -129,11 +129,23 @@ def describe_change(old_offers: Sequence[RouterOffer], new_offers: Sequence[Rout
     for offers in divide_by_model([*old_offers, *new_offers], lambda offer: offer):
         old_model_offers = [offer for offer in old_offers if offer in offers]
         new_model_offers = [offer for offer in new_offers if offer in offers]
+        _check_moved_names(old_model_offers, new_model_offers)
         if not new_model_offers:
             lines.append(f"requests for the model {offers[0].names[0]} get 404 once its last replica has gone")
         elif old_model_offers:
             lines += _describe_change_of_model(old_model_offers, new_model_offers)
     return _unique(lines)
+
+
+def _check_moved_names(old_offers: Sequence[RouterOffer], new_offers: Sequence[RouterOffer]) -> None:
+    """Raise UserError if replicas that would count as one model during a rollout are several before or after it."""
+    for offers in (old_offers, new_offers):
+        if len(models := divide_by_model(offers, lambda offer: offer)) > 1:
+            names = " and ".join(first_offer.names[0] for first_offer, *_ in models)
+            raise UserError(
+                f"a name would move between the models {names}, so each would get the other's requests during the "
+                "rollout: take the name from one in this apply, and give it to the other in a later one"
+            )
 
 
 def _describe_change_of_model(old_offers: Sequence[RouterOffer], new_offers: Sequence[RouterOffer]) -> list[str]:

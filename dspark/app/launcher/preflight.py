@@ -254,11 +254,24 @@ class Preflight:
         if not self.failed:
             self._compare_replicas(inspected, WARN)
         for replicas in self._cluster.routed_models:
+            self._require_one_kind([replica for replica in replicas if replica in inspected])
             if len(targets := dict.fromkeys(replica.service.options["--target"][0] for replica in replicas)) > 1:
                 text = f"one request gets different answers, since the groups serve {' and '.join(targets)}"
                 self._add_row(replicas[0].ranks[0], "router", text, WARN)
         for text in consistency.describe_inconsistent_groups(self._cluster):
             self._add_row(self._cluster.routed_replicas[0].ranks[0], "router", text, WARN)
+
+    def _require_one_kind(self, replicas: list[ReplicaSpec]) -> None:
+        """Fail if a model's name stands for a language model, and also for an embedder or a cross-encoder."""
+        replica_by_kind: dict[bool | None, ReplicaSpec] = {}  # vLLM's groups and older hosts do not tell
+        for replica in replicas:
+            facts = self._facts.of_target(replica.service, replica.ranks[0])
+            replica_by_kind.setdefault(facts.get("is_embedding_model"), replica)
+        if (embedder := replica_by_kind.get(True)) and (generator := replica_by_kind.get(False)):
+            name = offers.RouterOffer.of(self._cluster, embedder).names[0]
+            problem = f"{embedder.service.name} generates no text and {generator.service.name} does"
+            remedy = "give each model's groups their own `served_model_name`, and none at the top of the file"
+            self._add_row(embedder.ranks[0], "router", f"{problem}, but both are named {name}: {remedy}", FAIL)
 
     def _compare_replicas(self, replicas: list[ReplicaSpec], verdict: str) -> None:
         identities: dict[str, list[tuple[str, ModelIdentity]]] = {}

@@ -83,6 +83,39 @@ def test_the_plan_says_what_a_further_model_changes_for_clients(user):
     ]
 
 
+@pytest.mark.parametrize(
+    ("old_names", "new_names"),
+    [
+        ([["small", "prod"], ["big"]], [["small"], ["big", "PROD"]]),
+        ([["small", "big"]], [["small"], ["big"]]),
+        ([["small"], ["big"]], [["small", "big"]]),
+    ],
+    ids=["moved", "split", "merged"],
+)
+def test_a_name_moves_to_another_model_only_in_two_steps(user, old_names, new_names):
+    def list_offers(names_by_model):
+        groups = {names[0]: {"served_model_name": names} for names in names_by_model}
+        return offers.routed_offers(read_cluster(user, groups=groups))
+
+    old, new = list_offers(old_names), list_offers(new_names)
+    with pytest.raises(UserError, match="a name would move between the models big and small"):
+        offers.describe_change(old, new)
+    between = list_offers([["small"]])
+    assert offers.describe_change(old, between)
+    assert offers.describe_change(between, new)
+
+
+@simulated
+async def test_a_chat_model_and_an_embedder_cannot_share_a_name(cluster):
+    cluster.c.is_embedding_model = True
+    await cluster.launch(served_model_name="mine")
+    groups = TWO_HOSTS["groups"] | {"embed": EMBEDDER}
+    error = await cluster.apply(served_model_name="mine", groups=groups, router={"port": 8000, "node": "a"})
+    assert "nothing was changed" in error
+    assert "embed generates no text and one does, but both are named mine" in error + cluster.log
+    assert cluster.c.roles == []
+
+
 @simulated
 async def test_a_model_is_added_replaced_and_removed_while_the_other_keeps_running(cluster):
     cluster.c.model_name = "embedder"
