@@ -38,7 +38,7 @@ from dspark_spark.http.missing_routes import OLLAMA_PREFIX, answer_missing_route
 from dspark_spark.http.settings import EndpointSettings
 from dspark_spark.monitoring.metrics import CONTENT_TYPE
 from dspark_spark.requests import router_protocol
-from dspark_spark.requests.errors import JSON_TYPE, ApiError
+from dspark_spark.requests.errors import JSON_TYPE, ApiError, json_response
 
 SCRAPE_TIMEOUT_S = 5.0
 _SCHEDULED_PATHS = (*GENERATING_PATHS, *DECISION_PATHS, *RERANK_PATHS)
@@ -52,6 +52,7 @@ def build_app(models: RouterModels, settings: EndpointSettings) -> ASGIApp:
     routes = [
         *(Route(path, router.generate, methods=["POST"]) for path in _SCHEDULED_PATHS),
         Route("/metrics", router.render_metrics),
+        Route("/health", router.report_health),
         Route("/ready", router.describe_readiness),
         Route("/v1/models", router.list_models),
         Route("/v1/models/{model_id:path}", router.describe_model),
@@ -114,6 +115,13 @@ class _RouterRoutes:
     async def describe_model(self, request: Request) -> Response:
         return self._forward_without_body(request, self._find_fleet(request, read_name_in_path(request)))
 
+    async def report_health(self, request: Request) -> Response:
+        """Answer for several models without asking a replica, since one that has just frozen would speak for all."""
+        concerns_all_models = not self._models.only_fleet and "model" not in request.query_params
+        if concerns_all_models and any(fleet.is_up for fleet in self._models.fleets):
+            return json_response({"status": "ok"})
+        return await self.forward(request)
+
     async def describe_readiness(self, request: Request) -> Response:
         if self._models.only_fleet or "model" in request.query_params:
             return await self.forward(request)
@@ -145,7 +153,8 @@ class _RouterRoutes:
     async def _read_post(self, request: Request) -> tuple[ReplicaFleet, list[tuple[bytes, bytes]], memoryview]:
         """Return the fleet, the headers and the body for a POST, which is parsed only if that must name its model."""
         is_json = request.headers.get("content-type", "").lower().startswith("application/json")
-        if is_json and not self._models.only_fleet:
+        # Without a name in the query, another content type gets 415. The name may well be in its body.
+        if not self._models.only_fleet and (is_json or "model" not in request.query_params):
             body, fields = await read_json(request, self._max_body_bytes, MediaHandling.KEPT)
             return self._find_fleet(request, fields.get("model")), _headers_for_decoded_body(request), body
         body = await read_body(request, self._max_body_bytes * MediaHandling.KEPT.value)
@@ -160,7 +169,7 @@ class _RouterRoutes:
         return fleet
 
     def _find_fleet_for_route(self, request: Request) -> ReplicaFleet:
-        """Return the fleet for a request without a body. Routes such as /health and /docs need no model's name."""
+        """Return the fleet for a request without a body. Routes such as /version and /docs need no model's name."""
         if "model" in request.query_params or request.scope["path"] in LANGUAGE_MODEL_PATHS:
             return self._find_fleet(request)
         return self._models.choose_any()

@@ -45,6 +45,7 @@ def test_a_request_goes_to_the_model_that_it_names(client):
     assert {ask(client, name) for name in ("code", "Code:1B")} == {2}
     assert ask(client, "other") == (404, "model_not_found")
     assert ask(client, None) == ask(client, ["chat"]) == (400, "model_required")
+    assert client.post("/tokenize", content=b'{"prompt": "a", "model": "chat"}').status_code == 415
     # A replica answers 404 for any model but its own.
     for name in ("chat", "code"):
         assert client.post("/tokenize", json={"prompt": "a", "model": name}).status_code == 200
@@ -62,6 +63,11 @@ def test_a_full_model_holds_up_no_other(client, stack):
     assert 'dspark:router_requests_waiting{model="code"} 1.0' in page
     assert 'dspark:router_requests_waiting{model="chat"} 0.0' in page
     assert 'dspark:num_requests_running{model="code",replica="2"}' in page
+
+
+def test_no_single_replica_decides_the_health_of_all_models(client, monkeypatch):
+    monkeypatch.setattr(RouterModels, "choose_any", lambda models: models.find("gone"))  # as if it had just been lost
+    assert [client.get(f"/health{query}").status_code for query in ("", "?model=gone")] == [200, 503]
 
 
 def test_a_model_without_a_replica_stays_listed_and_is_unavailable(client):
