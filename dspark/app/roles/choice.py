@@ -30,6 +30,8 @@ def run(request: ServeRequest) -> None:
         gateway.run(request)
     elif request.place.rank > 0:
         _run_follower(request)
+    elif request.transport is not None:  # its API keys were dropped, so it must take no role that opens a port
+        _run_server(request)
     elif options.gateway_model is not None:
         from dspark.app.roles import gateway_model
 
@@ -40,7 +42,7 @@ def run(request: ServeRequest) -> None:
         replicas.run(request)
     elif options.replica_ram_bytes is not None:
         _run_replica(request, options.replica_ram_bytes)
-    elif options.parent_pid is not None and request.transport is None:
+    elif options.parent_pid is not None:
         from dspark.app.roles import private
 
         private.run(request)

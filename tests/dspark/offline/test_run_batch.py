@@ -541,6 +541,7 @@ def test_a_batch_that_is_killed_twice_ends_with_each_id_once(packed_pair, tmp_pa
     source.write_text("\n".join(make_line(number, url, **body) for number, (url, body) in enumerate(80 * routes)))
     config = tmp_path / "config.yaml"
     server_options = "api-key-file: ./missing\nallowed-host: llm.example.org\nrequests-per-minute: 1\ndetach: true\n"
+    server_options += "replica-ram-bytes: 1000000000\n"  # a replica would serve a port, and not the pipes
     config.write_text(f"threads: 1\nnum-speculative-tokens: 0\n{server_options}")
     command = [sys.executable, "-P", "-m", "dspark.cli", "run-batch", "-i", source, "-o", output]
     command += ["--model", packed_pair.target, "--config", config]
