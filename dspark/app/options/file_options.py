@@ -18,7 +18,14 @@ JSON_OPTIONS = ("--speculative-config", "--override-generation-config", "--defau
 """The options whose value is either JSON or the path of a file with it. The parser reads such a file."""
 FIXED_FILE_OPTIONS = ("--config", "--chat-template-file")
 """The options whose file is read only once, at the start."""
-WATCHED_FILE_OPTIONS = ("--api-key-file", "--workers-file", "--secret-file", "--curve-secret-key", "--curve-server-key")
+WATCHED_FILE_OPTIONS = (
+    "--api-key-file",
+    "--weights-key-file",
+    "--workers-file",
+    "--secret-file",
+    "--curve-secret-key",
+    "--curve-server-key",
+)
 """The options whose file a running server may read again."""
 
 _pipes_of_keywords: dict[str, SettingsFile] = {}

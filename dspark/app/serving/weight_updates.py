@@ -19,6 +19,7 @@ from dspark.errors import GroupBrokenError, UserError
 from dspark.models.engines.engine import ModelEngine
 from dspark.models.identity import FIRST_WEIGHTS_FACT, WEIGHTS
 from dspark.models.segments import Target
+from dspark.process.files.user_folders import expand_home
 from dspark.targets import checkpoints
 from dspark.targets.checkpoints import Checkpoint, CheckpointError
 from dspark_spark.build import LoadedVerifier
@@ -52,7 +53,7 @@ class WeightUpdates:
     def __init__(self, folder: Path, key_file: Path | None, engine: ModelEngine) -> None:
         if obstacle := checkpoints.find_obstacle(engine):
             raise UserError(obstacle, option="--weights-dir")
-        self._folder = Path(os.path.realpath(folder.expanduser()))
+        self._folder = Path(os.path.realpath(expand_home(folder)))
         self._key_file = key_file
         self._first_engine = engine
         self._latest: Checkpoint | None = None

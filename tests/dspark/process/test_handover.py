@@ -143,7 +143,7 @@ def test_every_file_option_of_serve_is_handed_over_or_known_to_need_a_path():
     declared = inspect.signature(serve.callback).parameters
     path_flags = {option.opts[0] for option in options if "Path" in str(declared[option.name].annotation)}
     json_flags = {option.opts[0] for option in options if getattr(option.callback, "__name__", "") == "json_text"}
-    folders = {"--prefix-cache-dir", "--answers-folder", "--background-folder", "--models-dir"}
+    folders = {"--prefix-cache-dir", "--answers-folder", "--background-folder", "--models-dir", "--weights-dir"}
     opened_by_libraries = {"--mmproj", "--tls-ca", "--tls-certificate", "--tls-key"}
     handed_over = {*file_options.FIXED_FILE_OPTIONS, *file_options.WATCHED_FILE_OPTIONS}
     assert path_flags - folders - opened_by_libraries == handed_over
