@@ -287,14 +287,14 @@ class DeviceSampler:
         results = self.operations.compute_logprobs(logits, self._upload(queries)).cpu().tolist()
         return list(map(_make_token_logprob, results, tokens, counts, strict=True))
 
-    def processes_logits(self, slot: int) -> bool:
-        """Return whether the kernels make this request's distributions. Otherwise the CPU's sampler does."""
-        return self._kernels is not None and self._slot_records[slot, Word.RULE] != Rule.NONE
+    def processes_logits(self, path: SamplerPath) -> bool:
+        """Return whether the kernels have made the distributions of a request that took this path in the last round."""
+        return self._kernels is not None and path is not SamplerPath.HOST
 
     def process_logits(self, logits: Tensor, rows: Sequence[int], slots: Sequence[int]) -> Tensor:
         """Return a tensor whose `rows` have the logits that the last `verify` sampled from. Call this at most once.
 
-        `slots` has each row's slot, for which `processes_logits` must hold. The tokens that survive truncation are
+        `slots` has each row's slot, whose path must satisfy `processes_logits`. The tokens that survive truncation are
         the kernels' own, which may differ from the CPU's at the edge of top-p. The next `verify` overwrites the tensor.
         """
         assert self._kernels is not None

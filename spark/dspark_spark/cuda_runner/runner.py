@@ -264,7 +264,7 @@ class CudaRunner:
                 kept_drafts = min(outcome.accepted, len(outcome.proposal.tokens) - 1)
                 self._proposer.keep(outcome.sequence.slot, len(outcome.sequence.tokens) + kept_drafts)
         with torch.inference_mode():
-            scoring.score_outcomes(step, first_rows, self._round, self._sampler)
+            scoring.score_outcomes(step, requests, self._round, self._sampler)
             if step.batch.prefilling:
                 scoring.score_prompts(step, self._round, self._sampler)
 

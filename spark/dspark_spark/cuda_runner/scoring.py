@@ -4,7 +4,6 @@ Both use the same kernels, so an answer's raw logprobs equal those of scoring it
 what processed logprobs are.
 """
 
-from collections import abc
 from itertools import islice
 from typing import cast
 
@@ -14,6 +13,7 @@ from dspark.sampling.logprobs import LogprobReader, TokenLogprob
 from dspark.sampling.on_device.sampler import DeviceSampler
 from dspark.sampling.processors import LogitsError
 from dspark_spark.cuda_runner.device_round import DeviceRound
+from dspark_spark.cuda_runner.sampled_requests import StepRequests
 from dspark_spark.engine.scoring import list_committed_tokens, needs_processing, read_processed_logprobs
 from dspark_spark.engine.step import EngineStep, PendingCommit
 
@@ -24,20 +24,18 @@ _NOT_FINITE = "the target's logits are not finite"
 OUT_OF_VRAM = "the GPU ran out of memory for this request's logits: the server needs a lower --gpu-memory-utilization"
 
 
-def score_outcomes(
-    step: EngineStep, first_rows: abc.Sequence[int], round_: DeviceRound, sampler: DeviceSampler
-) -> None:
-    """Fill in the logprobs of the step's outcomes, each of which has its logits from a first row on."""
+def score_outcomes(step: EngineStep, requests: StepRequests, round_: DeviceRound, sampler: DeviceSampler) -> None:
+    """Fill in the logprobs of the step's outcomes, which are those of the `requests`."""
     raw: list[_ScoredRows] = []
     processed: list[_ScoredRows] = []
     try:
-        for outcome, first_row in zip(step.outcomes, first_rows, strict=True):
+        for outcome, path, first_row in zip(step.outcomes, requests.paths, requests.first_rows.tolist(), strict=True):
             if not _awaits_logprobs(outcome):
                 continue
             rows = range(first_row, first_row + outcome.accepted + 1)
             if not needs_processing(outcome.sequence):
                 raw.append((outcome, rows))
-            elif sampler.processes_logits(outcome.sequence.slot):
+            elif sampler.processes_logits(path):
                 processed.append((outcome, rows))
             else:
                 _score_on_host(outcome, round_.logits[rows.start : rows.stop])

@@ -1,6 +1,7 @@
 """A draft worker beside the CUDA runner, on the mock: the device verifies its drafts as the CPU does."""
 
 from copy import replace
+from unittest.mock import patch
 
 import pytest
 import torch
@@ -9,11 +10,12 @@ from dspark.models.engines.on_cuda.target import PagedTarget
 from dspark.startup import speculative
 from dspark.targets.source import open_target
 from dspark_spark.cuda_runner.runner import CudaRunner
+from dspark_spark.engine.acceptance import judge
 from dspark_spark.engine.settings import EngineSettings
 from tests.dspark.parallel.hard_requests import DRY, ODD_THEN_EVEN, PENALTIES
 from tests.lab.fake_cuda import FakeCuda
-from tests.spark.cuda_runner.rigs import ask_all, cuda_rig
-from tests.support.rig import build_rig, load_parts
+from tests.spark.cuda_runner.rigs import ask_all, cuda_rig, logprobs_of
+from tests.support.rig import build_rig, load_parts, with_draft_model
 
 pytestmark = pytest.mark.system
 
@@ -67,16 +69,35 @@ def test_the_same_drafts_get_the_same_verdicts(parts, packed_pair, method, group
     rig.check_idle()
 
 
-def test_a_dense_q_is_verified_on_the_host(parts, packed_pair):
-    config = speculative.SpeculativeConfig(
-        model=str(packed_pair.drafter), num_speculative_tokens=4, draft_support="dense"
-    )
-    drafter = speculative.resolve(config, str(packed_pair.target), open_target(str(packed_pair.target)).config)
-    parts = replace(parts, drafter=drafter)
+@pytest.fixture
+def dense_parts(parts, packed_pair):
+    """A draft model's q covers the whole vocabulary, which the device has no room for. A block drafter's would fit."""
+    target = packed_pair.target
+    config = speculative.SpeculativeConfig(model=str(target), num_speculative_tokens=2, draft_support="dense")
+    drafter = speculative.resolve(config, str(target), open_target(str(target)).config)
+    return replace(with_draft_model(parts, target, target, depth=2), drafter=drafter)
+
+
+def test_a_dense_q_is_verified_on_the_host(dense_parts, packed_pair):
     requests = [{"temperature": 3.0}, {}]
-    found = ask_all(rig_of(parts, packed_pair.target), requests)
-    assert outcomes_of(found) == outcomes_of(ask_all(rig_of(parts), requests))
-    assert found[0].last.stats.verified > 0
+    wanted = ask_all(rig_of(dense_parts), requests)
+    with patch("dspark_spark.cuda_runner.runner.judge", wraps=judge) as judge_on_host:
+        found = ask_all(rig_of(dense_parts, packed_pair.target), requests)
+    assert outcomes_of(found) == outcomes_of(wanted)
+    assert judge_on_host.called
+
+
+def test_a_dense_q_gets_its_processed_logprobs_from_the_host(dense_parts, packed_pair):
+    scored = {"temperature": 3.0, "logprobs": 1, "processes_logprobs": True}
+    (wanted,) = ask_all(rig_of(dense_parts), [scored])
+    rig = rig_of(dense_parts, packed_pair.target)
+    found = rig.ask(range(0, 250, 30), seed=0, max_tokens=12, **scored)
+    rig.turns(1)
+    rig.engine.core.model_runner._sampler._kernels = object()  # they would have kept nothing of the next round's rows
+    rig.turns(1)
+    found_logprobs, wanted_logprobs = ([score.logprob for score in logprobs_of(each)] for each in (found, wanted))
+    assert len(found_logprobs) > 1
+    assert found_logprobs == pytest.approx(wanted_logprobs[: len(found_logprobs)], abs=0.02)
 
 
 def test_proposals_are_cut_to_the_rows_that_the_device_samples(parts, packed_pair, monkeypatch):
