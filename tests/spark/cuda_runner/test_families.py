@@ -138,6 +138,17 @@ def test_quantised_weights_stay_as_small_as_their_files(kind, tmp_path):
     assert found.ids == wanted.ids
 
 
+def test_fp8_with_rows_of_odd_length_is_expanded(tmp_path, gpu):
+    original = write_target(tmp_path / "floats", intermediate_size=35)
+    folders = quantize(original, tmp_path / "fp8", {r"mlp\.\w+_proj": "fp8-rows"})
+    found, wanted = (cuda_rig(folder) for folder in folders)
+    weights = found.engine.core.model.decoder.network.placed_weights
+    coded_names = [name for name, weight in weights.items() if getattr(weight, "format", None) is MatrixFormat.FP8]
+    assert coded_names
+    assert not [name for name in coded_names if "down_proj" in name]
+    assert found.answer([1, 2, 3], max_tokens=4).ids == wanted.answer([1, 2, 3], max_tokens=4).ids
+
+
 def test_the_reference_decodes_a_large_matrix_in_pieces(gpu, monkeypatch):
     monkeypatch.setattr(linear, "_MAX_DECODED_WEIGHTS", 100 * 256)
     matrix = trial.make_random_matrix(4096, 256, MatrixFormat.NVFP4, torch.device("cuda"))

@@ -50,7 +50,9 @@ def choose_format(name: str, stored: StoredTensor, *, keeps_all: bool) -> Matrix
     if keeps_all:
         # A GGUF's interleaved rows of q and k are reordered as floats.
         is_interleaved = stored.paired and name.endswith(("q_proj.weight", "k_proj.weight"))
-        stays_coded = (name == HEAD or name.endswith(_PROJECTION_ENDINGS)) and not is_interleaved
+        is_product = name == HEAD or name.endswith(_PROJECTION_ENDINGS)
+        # The kernels decode a row's weights in pairs.
+        stays_coded = is_product and not is_interleaved and stored.shape[-1] % 2 == 0
     else:
         stays_coded = stored.kind == Kind.MXFP4 and ".mlp.experts." in name
     return _FORMAT_BY_KIND.get(stored.kind, MatrixFormat.FLOATS) if stays_coded else MatrixFormat.FLOATS
