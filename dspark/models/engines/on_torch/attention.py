@@ -61,6 +61,24 @@ class _AttentionByBatch:
         return outputs[0] if len(outputs) == 1 else torch.cat(outputs)
 
 
+def even_attention(cache: KVCache, slots: Tensor, positions: Tensor, span: int) -> Attention:
+    """Build an attention that a CUDA graph can capture, for requests with equally many tokens.
+
+    `slots` [requests] and `positions` [requests, tokens of each] are on the device, and `span` is above every position.
+    Requests that only pad the batch share a slot that no other request has.
+    """
+    metadata = SplitAttentionMetadata.even(slots, positions, span)
+    requests, width = positions.shape
+    if not cache.split_keys.unused_because:
+        return SplitAttention(cache, metadata)
+    # Gathering slots into a copy triples their memory traffic. So from a third of all slots on, read all in place.
+    gathered_slots = slots if 3 * requests < cache.slots else None
+    columns = torch.arange(width, device=slots.device).repeat(requests)
+    return BatchedAttention(
+        cache, metadata.slots, metadata.latest, span, columns=columns, width=width, read_slots=gathered_slots
+    )
+
+
 class DeviceInputs(NamedTuple):
     """The inputs of a pass on the device, with its tokens reordered so that each attention batch is contiguous."""
 

@@ -40,7 +40,8 @@ class BatchedAttention:
         span: the number of KV positions to read, which exceeds every position.
         width: the number of queries that each slot is padded to.
         columns: each token's index among its slot's `width` queries, or None if each slot has one token.
-        read_slots: the slots that the call covers, including all of `slots`, by default the whole KV cache.
+        read_slots: the slots that the call covers, including all of `slots`, by default the whole KV cache. A range is
+            read in place. A tensor has the slot of each `width` tokens, and is gathered, which suits scattered slots.
     """
 
     def __init__(
@@ -52,7 +53,7 @@ class BatchedAttention:
         *,
         columns: Tensor | None = None,
         width: int = 1,
-        read_slots: range | None = None,
+        read_slots: range | Tensor | None = None,
     ) -> None:
         read_slots = range(cache.slots) if read_slots is None else read_slots
         device = positions.device
@@ -61,8 +62,13 @@ class BatchedAttention:
         self._positions = positions
         self._span = span
         rows = torch.arange(len(slots), device=device)
-        self._read_slots = slice(read_slots.start, read_slots.stop)
-        self._batch_indices = slots - read_slots.start if read_slots.start else slots
+        self._read_slots: slice | Tensor
+        if isinstance(read_slots, range):
+            self._read_slots = slice(read_slots.start, read_slots.stop)
+            self._batch_indices = slots - read_slots.start if read_slots.start else slots
+        else:
+            self._read_slots = read_slots
+            self._batch_indices = rows // width
         self._columns = torch.zeros_like(slots) if columns is None else columns
         # A padding query repeats token 0, because a query without any visible key would give NaN.
         token_of_query = torch.zeros(len(read_slots), width, dtype=torch.int64, device=device)
