@@ -35,7 +35,11 @@ from dspark.targets.source import DirectorySource
 
 type Commit = Callable[[], None]
 
-_INFINITY_BITS = {Kind.BF16: np.uint16(0x7F80), Kind.F16: np.uint16(0x7C00), Kind.F32: np.uint32(0x7F800000)}
+_INFINITY_BITS: dict[Kind, np.uint16 | np.uint32] = {
+    Kind.BF16: np.uint16(0x7F80),
+    Kind.F16: np.uint16(0x7C00),
+    Kind.F32: np.uint32(0x7F800000),
+}
 """The bits of infinity in each format of floats, which are those of the exponent. NaN has them all set too."""
 _SCANNED_WEIGHTS = 1 << 17
 """The weights that are checked at a time, which fit into a core's cache."""
