@@ -2,6 +2,7 @@
 
 Invariant: a replica that has missed the latest checkpoint, as one does that restarts, gets no requests until it has
 *caught up*. The tracker learns of checkpoints from the replicas' reports, so several routers agree on the latest.
+A replica that has missed the end of a pause catches up in the same way.
 """
 
 import asyncio
@@ -74,10 +75,12 @@ class CheckpointTracker:
         """The latest checkpoint for each digest of first weights. An operator may restart replicas on other files."""
         self._key_headers: Headers = ()
         """The key of the last call that has brought weights, with which replicas catch up."""
+        self._missed_resumptions: dict[str, ReplicaCall] = {}
+        """The call that has ended the last pause, by the URL of each replica that it has not reached."""
         self._catch_ups: dict[str, asyncio.Task[None]] = {}
 
     def check_report(self, link: ReplicaLink, facts: Mapping[str, object]) -> None:
-        """Learn from the facts in a replica's report. Raise ConnectionError if it has missed the latest checkpoint."""
+        """Learn from the facts in a replica's report. Raise ConnectionError if it must catch up."""
         if api.CHECKPOINT_FACT not in facts:
             self.forget(link.url)
             return
@@ -92,13 +95,21 @@ class CheckpointTracker:
                 reported = _LatestCheckpoint(state.serial, state.weights_path, weights_digest)
                 self._latest[first_weights_digest] = reported
         elif latest is not None and weights_digest != latest.weights_digest:
-            if self._key_headers and link.url not in self._catch_ups:
+            if not self._key_headers:
+                remedy = "load it again, since this router has not seen the trainer's key"
+                raise ConnectionError(f"it lacks the checkpoint {latest.weights_path}: {remedy}")
+            if link.url not in self._catch_ups:
                 self._catch_ups[link.url] = asyncio.create_task(self._catch_up(link, latest))
             raise ConnectionError(f"it has not loaded the checkpoint {latest.weights_path} yet")
+        if link.url in self._missed_resumptions:
+            if link.url not in self._catch_ups:
+                self._catch_ups[link.url] = asyncio.create_task(self._repeat_resumption(link))
+            raise ConnectionError("it has not resumed generation yet")
 
     def forget(self, url: str) -> None:
         """Send a replica no further calls."""
         self._replicas.pop(url, None)
+        self._missed_resumptions.pop(url, None)
 
     @property
     def is_enabled(self) -> bool:
@@ -114,6 +125,16 @@ class CheckpointTracker:
         links = [replica.link for replica in self._replicas.values()]
         outcomes = await asyncio.gather(*(_send(link, call) for link in links))
         return {link.url: outcome for link, outcome in zip(links, outcomes, strict=True) if outcome is not None}
+
+    def pause(self) -> None:
+        """Refuse new requests, and let no earlier resumption end this pause on a replica."""
+        self.gate.is_paused = True
+        self._missed_resumptions.clear()
+
+    def resume(self, call: ReplicaCall, missed_urls: Collection[str]) -> None:
+        """Accept requests again. The replicas that `call` has not reached get it once they report."""
+        self.gate.is_paused = False
+        self._missed_resumptions = dict.fromkeys(missed_urls, call)
 
     async def reload_all(self, fields: api.ReloadRequest, key_headers: Headers) -> dict[str, CallOutcome]:
         """Load a checkpoint on all replicas. It is the latest if any has loaded it. Hold `reload_lock` for this."""
@@ -133,6 +154,18 @@ class CheckpointTracker:
             if isinstance(outcome, ApiError):
                 logger.warning("%s", outcome.body.error.message)
             await asyncio.sleep(CATCH_UP_RETRY_S)
+        finally:
+            del self._catch_ups[link.url]
+
+    async def _repeat_resumption(self, link: ReplicaLink) -> None:
+        try:
+            call = self._missed_resumptions.get(link.url)
+            if call is None or (outcome := await _send(link, call)) is None:
+                return
+            if isinstance(outcome, ApiError):  # as for a key that has been revoked, which no retry would mend
+                logger.warning("%s", outcome.body.error.message)
+            if self._missed_resumptions.get(link.url) is call:
+                del self._missed_resumptions[link.url]
         finally:
             del self._catch_ups[link.url]
 

@@ -77,19 +77,23 @@ class _RouterTrainer:
         fleet, key_headers = await self._authorize(request)
         mode = api.read_pause_mode(request)
         clears_cache = api.read_flag(request, "clear_cache", default=True)
-        gate = fleet.checkpoints.gate
-        gate.is_paused = True
+        fleet.checkpoints.pause()
         if mode == "abort":
             await self._abort(fleet, key_headers, [])
-        await gate.wait_until_paused(api.ANSWERS_TIMEOUT_S)
+        await fleet.checkpoints.gate.wait_until_paused(api.ANSWERS_TIMEOUT_S)
         target = f"{paths.PAUSE_PATH}?mode={mode}&clear_cache={clears_cache}"
         await _call_all(fleet, ReplicaCall("POST", target, key_headers))
         return json_response({"status": "paused"})
 
     async def resume(self, request: Request) -> Response:
         fleet, key_headers = await self._authorize(request)
-        await _call_all(fleet, ReplicaCall("POST", paths.RESUME_PATH, key_headers))
-        fleet.checkpoints.gate.is_paused = False
+        call = ReplicaCall("POST", paths.RESUME_PATH, key_headers)
+        outcomes = await fleet.checkpoints.call_all(call)
+        _require_answers(outcomes)
+        missed_urls = [url for url in fleet.checkpoints.urls if url not in outcomes]
+        for url in missed_urls:
+            fleet.suspend(fleet.scheduler.replicas[url])
+        fleet.checkpoints.resume(call, missed_urls)
         return json_response({"status": "resumed"})
 
     async def is_paused(self, request: Request) -> Response:

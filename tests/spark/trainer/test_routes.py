@@ -6,6 +6,7 @@ from contextlib import asynccontextmanager
 from types import SimpleNamespace
 
 import httpx
+import pytest
 
 from dspark.app.router.checkpoint_tracker import CheckpointTracker
 from dspark.app.router.trainer import add_trainer_routes, enter_fleet_gate
@@ -21,6 +22,7 @@ from dspark_spark.requests.router_protocol import SECRET_HEADER
 from tests.support.processes import wait_until_async
 
 RELOAD = {"method": "reload_weights", "kwargs": {"weights_path": "step-1"}, "timeout": 30}
+FIRST_FACTS = {api.CHECKPOINT_FACT: {}, FIRST_WEIGHTS_FACT: "old", WEIGHTS.fact: "old"}
 
 
 def connect(app):
@@ -36,6 +38,7 @@ class Replica:
         self.state = api.CheckpointState()
         self.loading = Future()
         self.load_count = 0
+        self.is_reachable = True
         settings = EndpointSettings(router_secret="secret")
         self.gate = AnswerGate(settings)
         self.client = connect(build_trainer_app(TrainerRoutes(self, self.gate), settings, None))
@@ -54,6 +57,8 @@ class Replica:
         self.state = api.CheckpointState(serial, checkpoint.folder)
 
     async def send(self, method, target, headers, parts):
+        if not self.is_reachable:
+            raise ConnectionRefusedError
         headers = [*headers, (SECRET_HEADER, b"secret")]
         answer = await self.client.request(method, target.decode(), headers=headers, content=b"".join(parts))
         return SimpleNamespace(status=answer.status_code, read=answer.aread)
@@ -82,13 +87,14 @@ class Router:
         scheduler = SimpleNamespace(replicas={replica.url: replica for replica in replicas})
         fleet = SimpleNamespace(checkpoints=tracker, scheduler=scheduler, suspend=self.suspended.append)
         for replica in replicas:
-            tracker.check_report(replica, {api.CHECKPOINT_FACT: {}, FIRST_WEIGHTS_FACT: "old", WEIGHTS.fact: "old"})
+            tracker.check_report(replica, FIRST_FACTS)
 
         async def generate(scope, receive, send):
             access_record(scope)["request_id"] = "routed"
             await enter_fleet_gate(scope, fleet)
             await answer(send)
 
+        self.tracker = tracker
         self.gate = tracker.gate
         self.app = add_trainer_routes(generate, SimpleNamespace(fleets=[fleet], only_fleet=fleet), EndpointSettings())
         self.client = connect(self.app)
@@ -138,6 +144,36 @@ def test_a_pause_that_is_overtaken_by_a_resumption_says_so():
         assert (await pause).json()["error"]["code"] == "pause_superseded"
 
     asyncio.run(run())
+
+
+@pytest.mark.parametrize("pauses_again", [False, True])
+def test_a_replica_that_misses_a_resumption_gets_it_when_it_returns(pauses_again):
+    async def run():
+        lost = Replica("lost")
+        router = Router([Replica(), lost])
+        await router.client.post("/pause?clear_cache=false")
+        lost.is_reachable = False
+        assert (await router.client.post("/resume")).status_code == 200
+        assert router.suspended == [lost]
+        lost.is_reachable = True
+        if pauses_again:
+            await router.client.post("/pause?clear_cache=false")
+        else:
+            with pytest.raises(ConnectionError, match="not resumed"):
+                router.tracker.check_report(lost, FIRST_FACTS)
+            await wait_until_async(lambda: not router.tracker._catch_ups)
+        router.tracker.check_report(lost, FIRST_FACTS)
+        assert lost.gate.is_paused == pauses_again
+
+    asyncio.run(run())
+
+
+def test_a_restarted_router_says_how_a_replica_gets_the_checkpoint():
+    tracker = CheckpointTracker()
+    loaded = {api.CHECKPOINT_FACT: {"serial": 1, "weights_path": "step-1"}, WEIGHTS.fact: "new"}
+    tracker.check_report(Replica("updated"), FIRST_FACTS | loaded)
+    with pytest.raises(ConnectionError, match="step-1: load it again"):
+        tracker.check_report(Replica("restarted"), FIRST_FACTS)
 
 
 def test_a_router_aborts_a_request_of_its_queue_once_a_replica_has_it():
