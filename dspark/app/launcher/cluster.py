@@ -23,7 +23,7 @@ LENDER = "join"
 ROUTER = "router"
 EXIT_S = 5
 """The time after a drain in which a role sends its last errors and exits, before it is killed."""
-PRIVATE_FILES = ("--secret-file", "--api-key-file", "--curve-secret-key", "--tls-key")
+PRIVATE_FILES = ("--secret-file", "--api-key-file", "--weights-key-file", "--curve-secret-key", "--tls-key")
 PLUGIN_FIELDS = ("draft_temperature", "draft_support", "draft_reach")
 """The fields of a speculative config that vLLM does not know. They are passed to dspark's vLLM plugin as options."""
 KEY_FILES = (*PRIVATE_FILES, "--curve-server-key", "--curve-clients", "--tls-ca", "--tls-certificate")
@@ -32,7 +32,7 @@ LINK_PROTECTIONS = frozenset(("--secret-file", "--curve-secret-key", "--tls-key"
 GENERATED = "GENERATED-KEYS"
 """A placeholder for the folder of generated keys, which differs from host to host."""
 NO_MOVE_STREAMS_FLAG = "--no-move-streams"  # the router's option for `move_streams: false`
-REREAD_KEY_FILES = ("--api-key-file", "--curve-clients")
+REREAD_KEY_FILES = ("--api-key-file", "--weights-key-file", "--curve-clients")
 """The key files that roles reread when they change. They must not be copied, or a revoked key would stay valid."""
 
 

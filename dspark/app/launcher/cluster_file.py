@@ -397,6 +397,8 @@ class _ClusterFileReader:
         section.finish(self._options[kind].by_key, self._options[kind].hint)
         shared_keys = self._top_section.rest | self._secrets.rest
         options, self._option_sources[name] = self._options[kind].read(shared_keys, section.rest)
+        if "--weights-dir" not in options and "weights_key_file" not in section.rest:
+            options.pop("--weights-key-file", None)  # the file's key is only for the groups that are trained
         if "--target" not in options:
             raise section.error("target", "name the model, here or at the top of the file")
         return ServiceSpec(name, kind, placements, options, ports, env, **other_fields)

@@ -162,7 +162,7 @@ def _inspect_service(questions: Facts, salt: str) -> Facts:
     if not any("error" in result for result in (target, *drafters.values())):
         facts["options"] = _facts_or_error(_check_options, questions, drafters)
     if "error" not in facts.get("options", {}) and not any("error" in result for result in (target, *keys.values())):
-        facts["options"] = _facts_or_error(_check_service_files, questions)
+        facts["options"] = _facts_or_error(_check_service_files, questions, target)
     return facts
 
 
@@ -184,7 +184,7 @@ def _check_rpc_support() -> Facts:
     return {}
 
 
-def _check_service_files(questions: Facts) -> Facts:
+def _check_service_files(questions: Facts, target: Facts) -> Facts:
     """Check the files and folders that a service names. Raises UserError."""
     keys = dict(questions["keys"])
     if questions["kind"] == WORKER:
@@ -193,6 +193,8 @@ def _check_service_files(questions: Facts) -> Facts:
     if generation := questions.get("generation"):
         check_generation_config(generation["config"], questions["target"], Path(), generation["override"])
     host_options = questions.get("host_options", {})  # the launcher of an earlier release does not ask
+    if "--weights-dir" in host_options and target.get("is_embedding_model"):
+        raise UserError("--weights-dir needs a language model: give `weights_dir` only to the group that is trained")
     check_named_paths(host_options)
     if questions.get("checks_loading"):
         ModelRequirements(**questions["demands"]).check_loading(questions["target"], host_options)

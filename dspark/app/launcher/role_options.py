@@ -44,7 +44,7 @@ _VLLM_FLAGS = (
     "--private-network",
     "--no-api-key",
     "--public-metrics",
-    *KEY_FILES,
+    *(flag for flag in KEY_FILES if flag != "--weights-key-file"),
 )
 _LENDER_FLAGS = ("--secret-file", "--threads", "--lend-cache-gib", "--log-level", "--log-format")
 OptionValues = dict[str, tuple[str, ...]]

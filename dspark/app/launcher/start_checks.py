@@ -17,7 +17,7 @@ from typing import Any, get_args, get_type_hints
 from dspark.app.launcher.cluster import KEY_FILES, SPARK, VLLM, WORKER, ClusterSpec, ServiceSpec
 from dspark.app.launcher.generated_keys import is_generated
 from dspark.app.options import conflicts, llama_options
-from dspark.app.serving import endpoints, link_keys, process_setup
+from dspark.app.serving import endpoints, link_keys, process_setup, trainer_access
 from dspark.errors import UserError
 from dspark.models.engines import register
 from dspark.models.engines.engine import AUTO, LLAMA, PACKED, ModelEngineOptions
@@ -30,7 +30,7 @@ NO_SUCH_FILE = "no such file on this host: give the path of a file, never the se
 """The error for a missing key file. It omits the file's name, which may be the secret itself by mistake."""
 _FOLDER_OPTIONS = ("--prefix-cache-dir", "--answers-folder")
 _CHAT_OPTIONS = ("--chat-template-file", "--reasoning-parser", "--default-chat-template-kwargs")
-HOST_OPTIONS = ("--mmproj", *_FOLDER_OPTIONS, *_CHAT_OPTIONS)
+HOST_OPTIONS = ("--mmproj", "--weights-dir", *_FOLDER_OPTIONS, *_CHAT_OPTIONS)
 """The options that only a service's host can check."""
 _ENGINE_FIELD_NAMES = {field.name for field in fields(ModelEngineOptions)}
 _ENGINE_OPTION_NAMES = {*_ENGINE_FIELD_NAMES, "cpu_moe", *ModelOptions.DRAFT_ONLY} - {"threads"}
@@ -46,6 +46,9 @@ def check_options(service: ServiceSpec) -> None:
         raise UserError("--transport tls+tcp: give tls_ca, tls_certificate and tls_key under `secrets`")
     if service.kind == VLLM:
         return
+    trainer_access.check_pairing(
+        has_folder="--weights-dir" in service.options, has_key_file="--weights-key-file" in service.options
+    )
     if service.option("--distributed-backend") == "nccl" and len(service.placements[0]) > 1 and not service.on_gpu:
         raise UserError("--distributed-backend nccl: it needs `device: cuda`: on CPUs use auto")
     flags = {flag.removeprefix("--").replace("-", "_"): service.option(flag) or True for flag in service.options}
@@ -97,8 +100,10 @@ def check_key_files(names: Mapping[str, str], directory: Path = Path()) -> None:
     for flag, path in paths.items():
         if not path.is_file():
             raise UserError(f"{flag}: {NO_SUCH_FILE}")
-    if api_keys := paths.pop("--api-key-file", None):
-        read_api_keys(api_keys)
+    api_key_file = paths.pop("--api-key-file", None)
+    api_keys = read_api_keys(api_key_file) if api_key_file else ()
+    if trainer_key_file := paths.pop("--weights-key-file", None):
+        trainer_access.check_keys(trainer_key_file, api_keys)
     files: dict[str, Any] = {flag[2:].replace("-", "_"): path for flag, path in paths.items()}
     link_keys.link_security(LinkOptions(**files))
 
@@ -110,6 +115,8 @@ def check_named_paths(options: Mapping[str, str]) -> None:
         from dspark.images import mmproj
 
         mmproj.open_named(Path(encoder_file))
+    if weights_dir := options.get("--weights-dir"):
+        trainer_access.check_folder(Path(weights_dir))
     for flag in _FOLDER_OPTIONS:
         if folder := options.get(flag):
             _check_folder(flag, expand_home(folder).absolute())

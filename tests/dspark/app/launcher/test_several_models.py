@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from dspark.app.launcher import consistency, offers, role_commands
+from dspark.app.launcher import consistency, inspection, offers, role_commands
 from dspark.app.launcher.kubernetes import manifests, plan
 from dspark.errors import UserError
 from tests.dspark.app.launcher.conftest import read
@@ -64,6 +64,23 @@ def test_a_router_without_a_launcher_is_told_its_models(user):
 
 def build_objects(user, groups):
     return dict(enumerate(manifests.objects(read_cluster(user, groups=groups, **KUBERNETES))))
+
+
+def test_only_the_trained_group_mounts_the_trainers_key(user):
+    groups = GROUPS | {"chat": {"weights_dir": "/models/steps"}}
+    cluster = read_cluster(user, groups=groups, secrets={"weights_key_file": "keys/trainer.key"}, **KUBERNETES)
+    objects = {item["kind"] + item["metadata"]["name"]: item for item in manifests.objects(cluster)}
+    pod = objects.pop("StatefulSettest-chat")["spec"]["template"]["spec"]
+    assert f"{manifests.SECRET_FOLDER}/trainer.key" in " ".join(pod["containers"][0]["command"])
+    assert "trainer.key" in json.dumps(pod["volumes"])
+    assert "trainer.key" not in json.dumps(objects)
+
+
+def test_preflight_refuses_a_trainers_folder_for_an_embedder(tmp_path):
+    questions = {"kind": "spark", "keys": {}, "host_options": {"--weights-dir": str(tmp_path)}}
+    assert inspection._check_service_files(questions, {"is_embedding_model": False}) == {}
+    with pytest.raises(UserError, match="only to the group that is trained"):
+        inspection._check_service_files(questions, {"is_embedding_model": True})
 
 
 def test_kubernetes_refuses_to_mix_two_models_in_one_service(user):

@@ -93,6 +93,8 @@ def files(tmp_path):
     (tmp_path / "hot/generation_config.json").write_text('{"temperature": 99}')
     (tmp_path / "two.pub").write_text(2 * (tmp_path / "curve/worker.pub").read_text())
     (tmp_path / "empty").touch(0o600)
+    (tmp_path / "trainer.key").touch(0o600)
+    (tmp_path / "trainer.key").write_text("the-key-that-only-the-trainer-has")
 
 
 CURVE = "curve_secret_key: curve/spark, curve_server_key: curve/worker.pub, curve_clients: curve/allowed"
@@ -112,6 +114,14 @@ TLS = "tls_ca: tls/ca.pem, tls_certificate: tls/spark.pem, tls_key: tls/spark.ke
         ("", TLS.replace("tls/ca.pem", "two.pub"), "10: secrets.tls_ca: .*no CA certificate"),
         ("", TLS.replace("spark.key", "worker.key"), "10: secrets.tls_certificate: .*no certificate with its key"),
         ("", "api_key_file: empty", "10: secrets.api_key_file: "),
+        ("weights_dir: hot", "", "5: groups.main.weights_dir: needs a key"),
+        ("weights_key_file: trainer.key", "", "5: groups.main.weights_key_file: has no effect"),
+        ("weights_dir: hot", "weights_key_file: nowhere", "10: secrets.weights_key_file: no such file"),
+        (
+            "weights_dir: hot",
+            "weights_key_file: trainer.key, api_key_file: trainer.key",
+            "10: secrets.weights_key_file: .*it has an API key",
+        ),
         ("", "secret_file: hunter2hunter2hunter2", "10: secrets.secret_file: no such file [^2]*$"),
     ],
 )
@@ -129,6 +139,11 @@ def test_good_files_pass_and_those_of_other_hosts_are_left_to_preflight(checked,
     chats = "chat_template_file: t.jinja\n    default_chat_template_kwargs: {enable_thinking: false}"
     assert checked(f"{chats}\n    reasoning_budget: -1").output.count("\n") == 1
     assert "chat_template_file" in checked(chats, top="backend: slurm\nsecrets: {secret_file: nothing}").output
+
+
+def test_preflight_looks_for_the_trainers_folder(checked, files):
+    output = checked("weights_dir: nowhere", top="secrets: {weights_key_file: trainer.key}", mode="--preflight").output
+    assert "--weights-dir nowhere: it is no folder" in output
 
 
 @pytest.mark.parametrize(
