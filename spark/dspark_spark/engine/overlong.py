@@ -52,6 +52,6 @@ def _make_last_delta(sequence: Sequence, kv_cache_tokens: int) -> Delta:
     remedy = "let a further machine run `dspark join --compute`"
     if input_tokens <= kv_cache_tokens:
         logger.warning("an answer is cut short, because %s: %s", shortage, remedy)
-        return Delta(sequence.text.flush(), finish_reason=FINISH_LENGTH, cached_tokens=sequence.cached_tokens or 0)
+        return Delta(finish_reason=FINISH_LENGTH, cached_tokens=sequence.cached_tokens or 0)
     error = f"{shortage}: shorten the request, or {remedy}"
     return Delta(finish_reason=FINISH_ERROR, error=error, refused=True, overflow=(input_tokens, kv_cache_tokens))
