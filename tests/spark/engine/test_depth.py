@@ -330,7 +330,7 @@ def test_the_log_says_why_drafting_rests(caplog: pytest.LogCaptureFixture) -> No
     with caplog.at_level("INFO", "dspark_spark.engine.pacing.depth"):
         turns(planner(expensive), 200, accepted=0, draft_s=0.007)
     assert len(caplog.records) == 1
-    assert "a step takes 14.0 ms without drafts, and 25.0 ms with one draft each" in caplog.text
+    assert "a step takes 14.0 ms without drafts, and the last round took 33.0 ms" in caplog.text
 
 
 def test_a_lane_that_nobody_uses_remembers() -> None:

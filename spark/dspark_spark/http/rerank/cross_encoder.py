@@ -64,13 +64,16 @@ class PairReader:
 
         inputs = TokenizedPairs(self._pair_format)
 
-        def add_pair(pair: TextPair) -> int:
-            query_ids, document_ids, kept = limit.tokenize(pair)
-            return inputs.append(query_ids[: kept.query], document_ids[: kept.document])
+        def add_pairs(some_pairs: tuple[TextPair, ...]) -> int:
+            """Return the bytes that the pairs' tokens take."""
+            return sum(
+                inputs.append(query_ids[: kept.query], document_ids[: kept.document])
+                for query_ids, document_ids, kept in map(limit.tokenize, some_pairs)
+            )
 
         preparation.mark_large_if_many(len(pairs))
         for some_pairs in itertools.batched(pairs, _PAIRS_PER_SLICE, strict=False):
-            budget_share.add(await preparation.run(sum, map(add_pair, some_pairs)))
+            budget_share.add(await preparation.run(add_pairs, some_pairs))
         return inputs
 
 
