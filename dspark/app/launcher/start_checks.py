@@ -190,7 +190,6 @@ class ModelRequirements:
 
     def check_loading(self, target: str, options: Mapping[str, str]) -> None:
         """Raise UserError if a verifier would refuse the target's tensors or tokenizer, given its `HOST_OPTIONS`."""
-        from dspark.targets.outline import read_tokenizer
         from dspark.targets.source import open_target
         from dspark_spark.chat.format_detection import detect_chat_format
 
@@ -200,7 +199,7 @@ class ModelRequirements:
         if register.is_servable_embedding_model(source, self.engine_options().pooling):
             return
         register.choose(source, self.engine_options()).check_tensors()
-        tokenizer = read_tokenizer(source)
+        tokenizer = register.read_tokenizer(source)
         if template := _read_template(options):
             tokenizer = tokenizer.with_template(template)
         variables = options.get("--default-chat-template-kwargs", "{}")
