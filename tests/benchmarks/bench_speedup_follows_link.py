@@ -40,11 +40,13 @@ def measure(baseline, server, questions, seconds):
 def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--target", default="embedded")
+    parser.add_argument("--drafter", help="by default the one that dspark chooses")
     parser.add_argument("--seconds", type=float, default=30, help="the time of each phase")
     options = parser.parse_args()
     threads = ["--threads", "1"]
+    drafter = ["--drafter", options.drafter] if options.drafter else []
     with ExitStack() as stack:
-        worker_words = ["worker", "--target", options.target, "--listen", "127.0.0.1:0", *threads]
+        worker_words = ["worker", "--target", options.target, "--listen", "127.0.0.1:0", *drafter, *threads]
         worker = dspark_child("worker", worker_words, READY_PREFIX)
         stack.callback(worker.stop)
         worker.start()
@@ -52,7 +54,7 @@ def main():
         link = stack.enter_context(DelayedLink(address))
         baseline = DsparkServer("no drafts", options.target, NO_DRAFTS, CAPACITY, threads)
         pool = ["--workers", "0", "--worker", link.endpoint]
-        server = DsparkServer("drafts", options.target, "{}", CAPACITY, [*pool, *threads])
+        server = DsparkServer("drafts", options.target, "{}", CAPACITY, [*pool, *drafter, *threads])
         for one in (baseline, server):
             stack.callback(one.stop)
             one.start()

@@ -17,6 +17,7 @@ from contextlib import ExitStack, closing
 
 import psutil
 
+from dspark import system
 from tests.support.processes import until_ready, wait_until
 
 MIB = 2**20
@@ -119,9 +120,10 @@ def main():
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("kinds", nargs="*", choices=KINDS, metavar="KIND", help=", ".join(KINDS))
     kinds = parser.parse_args().kinds or KINDS
-    resource.setrlimit(resource.RLIMIT_NOFILE, (4 * REQUESTS, resource.getrlimit(resource.RLIMIT_NOFILE)[1]))
+    system.raise_max_open_files(4 * REQUESTS)
     verdicts = [measure(kind) for kind in kinds]
-    sys.exit(0 if all(verdicts) else 1)
+    if not all(verdicts):
+        sys.exit(1)
 
 
 if __name__ == "__main__":

@@ -14,7 +14,7 @@ from unittest.mock import patch
 import numpy as np
 import pytest
 
-from dspark.bench.peer_servers import NO_DRAFTS
+from dspark.bench.peer_servers import NO_DRAFTS, ComparedCapacity
 from dspark.drafters import draft_model
 from dspark.random_models import random_gguf
 from dspark.random_models.published_sizes import MODELS
@@ -228,6 +228,20 @@ def test_speedup_estimate(run_here, packed_pair):
     output = run_here("speedup_estimate", *options, WORKLOADS={"1 chat": (1, 0)}, ANSWER_TOKENS=16, CONTEXT_TOKENS=256)
     for drafter in ("good", "useless"):
         assert min(read_figures(output, f"^1 chat, {drafter} drafter: shown #, measured #")) > 0
+
+
+def test_speedup_follows_link(run_here, packed_pair):
+    options = ["--target", packed_pair.target, "--drafter", packed_pair.drafter, "--seconds=0.2"]
+    output = run_here("speedup_follows_link", *options, ADDED_ROUND_TRIPS_MS=(0,), CAPACITY=ComparedCapacity(1, 256))
+    assert read_figures(output, "^0 ms added: measured #x")[0] > 0
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="needs prlimit")
+def test_waiting_memory(run_here, packed_pair):
+    model, request = str(packed_pair.target), ("/v1/completions", {"prompt": "a", "max_tokens": 1})
+    tiny = {"LANGUAGE_MODEL": model, "KINDS": {"texts": (model, *request)}, "SMALL_REQUESTS": {model: request}}
+    output = run_here("waiting_memory", REQUESTS=4, **tiny)
+    assert read_figures(output, "^texts: # MiB at the peak, .* a small request is answered")[0] >= 0
 
 
 def test_switching(run_here):

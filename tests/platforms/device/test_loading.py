@@ -55,7 +55,8 @@ def test_a_drafter_places_a_tied_head_once(gpu, tmp_path):
     }
     save_file(own, file)
     load_drafter(StoredDrafter(file.parent), source, **ON_GPU)
-    assert 0 < gpu.peak <= 1.05 * 2 * (sum(tensor.numel() for tensor in own.values()) + 288 * 64)
+    joined_mlp = 2 * own["layers.0.mlp.up_proj.weight"].numel()  # its two parts are still there while it is made
+    assert 0 < gpu.peak <= 1.05 * 2 * (sum(tensor.numel() for tensor in own.values()) + 288 * 64 + joined_mlp)
 
 
 LOADERS = {
