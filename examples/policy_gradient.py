@@ -32,7 +32,7 @@ PROMPTS = ["At the market I bought", "The best things in life are", "For the tri
 WANTED_COMMAS = 6
 MAX_TOKENS = 24
 SAMPLING = {"temperature": 1.0, "top_p": 1.0, "top_k": 0}
-"""Without truncation, a sampled token's logprob is the policy's."""
+"""The sampling parameters of rollouts. They do not truncate, so a sampled token's logprob is the policy's."""
 REQUEST_TIMEOUT_S = 900
 _STEPS_WITHOUT_WORKER = re.compile(r'target_only_steps_total\{reason="(?:worker_down|no_lease|discarded)"\} (\S+)')
 
