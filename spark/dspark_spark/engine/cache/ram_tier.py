@@ -6,6 +6,9 @@ A *text* is the prompt and the answer of one request, and a *slot* is one reques
 The tier's capacity also covers the recurrent *states* of a hybrid model, the logprobs of prompts (*scores*), and the
 offloaded texts' *taps* (hidden states that a drafter reads). Only the target can interpret a buffer's content.
 
+A text is stored in *pieces* of a few hundred tokens. Texts with a common prefix share its whole pieces, so a system
+prompt or a chat's history is copied and counted once. A piece is freed with the last text that holds it.
+
 Invariants:
 
 - `used_bytes` never exceeds the capacity. A buffer counts from the moment at which its transfer is queued.
@@ -20,7 +23,8 @@ Of a text that is larger than the whole tier, only the beginning is offloaded.
 
 import math
 from bisect import bisect_right
-from typing import Any, cast
+from collections.abc import Collection, Iterable
+from typing import Any, NamedTuple, cast
 
 from dspark.models.segments import SavingTarget, Target
 from dspark.sampling.logprobs import TokenLogprob
@@ -40,6 +44,13 @@ SCORES_DIVISOR = 8
 """The logprobs of prompts take at most one part in this many of the tier. They are useless without KV entries."""
 
 type Evictable = CachedText | CachedState | ScoreCache
+
+
+class _SharedPrefix(NamedTuple):
+    """The leading tokens of a text that need no copy, because `buffer` has their pieces."""
+
+    buffer: HostBuffer
+    length: int = 0
 
 
 class RamTier:
@@ -72,13 +83,17 @@ class RamTier:
         self._hit_alignment = hit_alignment
         self._min_unique_tokens = min_unique_tokens
         self._pinned_states: list[HostBuffer] = []
+        self._repeated_bytes: int | None = 0
+        """`_count_repeated_bytes` of all texts, or None if they have changed. The metrics need it in every step."""
 
     @property
     def used_bytes(self) -> int:
         """The size of all texts with their taps, of all states, and of the logprobs."""
+        if self._repeated_bytes is None:
+            self._repeated_bytes = self._count_repeated_bytes(self.buffers.values())
         states = (state.buffer for state in self._index.offloaded_states if state.buffer is not None)
         buffers = {*self.buffers.values(), *states, *self.find_states_in_transit()}
-        return self.scores.used_bytes + sum(buffer.size_bytes for buffer in buffers)
+        return self.scores.used_bytes + sum(buffer.size_bytes for buffer in buffers) - self._repeated_bytes
 
     @property
     def is_full_of_texts(self) -> bool:
@@ -117,7 +132,7 @@ class RamTier:
             buffer = entry.buffer if isinstance(entry, CachedState) else self.buffers[entry]
             if buffer:
                 staying_buffers.add(buffer)
-        staying_bytes += sum(buffer.size_bytes for buffer in staying_buffers)
+        staying_bytes += self._count_bytes(staying_buffers)
         return staying_bytes + size_bytes <= self.capacity_bytes
 
     def reserve_state(self, position: int) -> HostBuffer:
@@ -175,6 +190,7 @@ class RamTier:
     def remove(self, text: CachedText) -> None:
         """Remove a text, without counting it as evicted."""
         self._transfers.evict_buffer(self.buffers.pop(text))
+        self._repeated_bytes = None
         self._index.remove(text)
 
     def evict_failed(self, buffer: HostBuffer) -> None:
@@ -192,6 +208,7 @@ class RamTier:
         budget_bytes = self.capacity_bytes - sum(buffer.size_bytes for buffer in in_transit)
         if pinned is not None:
             budget_bytes -= self.buffers[pinned].size_bytes
+            budget_bytes += self.count_text_bytes(self._find_shared_prefix(text, [pinned]).length)
         if text.states and text.states[text.last_state_position].buffer not in in_transit:
             budget_bytes -= self._model.description.state_bytes(text.last_state_position)
         lengths = range(self._hit_alignment, text.cached_tokens + 1, self._hit_alignment)
@@ -215,21 +232,66 @@ class RamTier:
         if round_down(length, BLOCK) < text.cached_tokens:
             self._index.truncate(text, round_down(length, BLOCK))
         buffer = HostBuffer(self.count_text_bytes(length))
+        self._share_pieces(self._find_shared_prefix(text, self.buffers), buffer)
         self.buffers[text] = buffer
+        self._repeated_bytes = None
         text.tail_end = 0
         # An evicted buffer keeps its memory while it is being restored. The new one may have to wait for that memory.
-        evicted_bytes_by_transfer = {
-            transfer: transfer.source.size_bytes
+        evicted_by_transfer = {
+            transfer: transfer.source
             for transfer in self._transfers.pending
             if isinstance(transfer.source, HostBuffer) and transfer.source.is_evicted
         }
-        must_wait = self.used_bytes + sum(evicted_bytes_by_transfer.values()) > self.capacity_bytes
-        self._transfers.add_kv(slot, buffer, length, evicted_bytes_by_transfer if must_wait else ())
+        evicted_bytes = sum(evicted.size_bytes for evicted in evicted_by_transfer.values())
+        must_wait = self.used_bytes + evicted_bytes > self.capacity_bytes
+        self._transfers.add_kv(slot, buffer, length, evicted_by_transfer if must_wait else ())
+
+    def _find_shared_prefix(self, text: CachedText, candidates: Iterable[CachedText]) -> _SharedPrefix:
+        """Return the longest prefix of the text, in whole pieces, that one of these offloaded texts has in RAM now.
+
+        The text's last token is left out, so that its transfer has a piece to copy.
+        """
+        piece_tokens = self._transfers.piece_tokens
+        max_tokens = self._index.longest_hit(text) - 1
+        longest = _SharedPrefix(HostBuffer())
+        for candidate in candidates:
+            buffer = self.buffers[candidate]
+            length = round_down(min(text.match(candidate), candidate.cached_tokens, max_tokens), piece_tokens)
+            if length <= longest.length or buffer.is_handed_over:  # this target may yet refuse an earlier one's pieces
+                continue
+            missing_starts = (start for start in range(0, length, piece_tokens) if start not in buffer.pieces)
+            length = next(missing_starts, length)
+            if length > longest.length:
+                longest = _SharedPrefix(buffer, length)
+        return longest
+
+    def _share_pieces(self, prefix: _SharedPrefix, new_buffer: HostBuffer) -> None:
+        for start in range(0, prefix.length, self._transfers.piece_tokens):
+            new_buffer.pieces[start] = prefix.buffer.pieces[start]
+        new_buffer.shared_tokens = prefix.length
+        prefix.buffer.shared_tokens = max(prefix.buffer.shared_tokens, prefix.length)
+
+    def _count_bytes(self, buffers: Collection[HostBuffer]) -> int:
+        """Count the memory that these buffers take together."""
+        return sum(buffer.size_bytes for buffer in buffers) - self._count_repeated_bytes(buffers)
+
+    def _count_repeated_bytes(self, buffers: Iterable[HostBuffer]) -> int:
+        """Count by how much the sum of the buffers' sizes exceeds their memory, because they share pieces."""
+        piece_tokens = self._transfers.piece_tokens
+        references = [
+            (start, id(piece))
+            for buffer in buffers
+            if buffer.shared_tokens
+            for start, piece in buffer.pieces.items()
+            if start < buffer.shared_tokens
+        ]
+        return self.count_text_bytes(piece_tokens * (len(references) - len(set(references))))
 
     def _evict_until_fits(self, text: CachedText, pinned: CachedText | None) -> bool:
         """Evict cheaper entries until the text fits. Return whether it does."""
         while self._is_worth_offloading(text):  # an eviction may take one of the text's own states
-            size_bytes = self.count_text_bytes(self._index.longest_hit(text))
+            shared_tokens = self._find_shared_prefix(text, self.buffers).length  # an eviction may shorten it
+            size_bytes = self.count_text_bytes(self._index.longest_hit(text) - shared_tokens)
             lacks_memory = self.used_bytes + size_bytes > self.capacity_bytes
             if not lacks_memory and not self.is_full_of_texts:
                 return True

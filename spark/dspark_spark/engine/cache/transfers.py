@@ -43,6 +43,8 @@ class HostBuffer(Struct, eq=False):
     """The size of the state, or of the KV entries plus the hidden states that are cached with them for the drafter."""
     pieces: dict[int, Any] = {}
     """The opaque data that the target saved, by the first position of each piece. A state is one piece at 0."""
+    shared_tokens: int = 0
+    """The leading tokens whose pieces other buffers may hold too. `size_bytes` includes them."""
     is_evicted: bool = False
     """Whether the RAM tier has dropped the buffer, so that it lives only until its transfers are complete."""
     key: object = None
@@ -133,7 +135,7 @@ class TransferQueue:
             self.pending.append(KvTransfer(slot, slot, [range(length)], is_link=True))
 
     def add_kv(self, source: Location, destination: Location, length: int, after: Collection[KvTransfer] = ()) -> None:
-        """Queue a transfer of the first `length` KV entries."""
+        """Queue a transfer of the first `length` KV entries, except for those that a buffer shares already."""
         linked_tokens = 0
         if isinstance(source, int) and isinstance(destination, int):
             linked_tokens = length if self._model.description.is_paged else self.count_shareable(length)
@@ -141,7 +143,8 @@ class TransferQueue:
             self.pending.append(KvTransfer(source, destination, [range(linked_tokens)], is_link=True))
             if linked_tokens == length:
                 return
-        starts = range(linked_tokens, length, self.piece_tokens)
+        first_copied = destination.shared_tokens if isinstance(destination, HostBuffer) else linked_tokens
+        starts = range(first_copied, length, self.piece_tokens)
         pieces = [range(start, min(start + self.piece_tokens, length)) for start in starts]
         # A slot is filled from its start. A text is offloaded from its end, so that each piece frees memory.
         if not isinstance(destination, HostBuffer):

@@ -85,6 +85,10 @@ class Server:
         self.cache.release(one, keep=True)
         return one.hit
 
+    def count_bytes_in_ram(self):
+        pieces = {id(rows): rows for one in self.cache.ram_tier.buffers.values() for rows in one.pieces.values()}
+        return sum(map(len, pieces.values()))
+
     def texts(self):
         return sum(bool(rows) for rows in self.cache.kv_cache) + self.cache.counts().saved_texts
 
@@ -184,6 +188,48 @@ def test_a_saved_system_prompt_does_not_age_while_it_is_used():
     assert server.cache.counts().restored == 9 * 992
 
 
+def test_branches_of_one_history_copy_it_once_and_fit_where_two_copies_would_not():
+    server, history = Server(1, 7000), new(4096)
+    branches = [history + new(160) for _ in range(9)]
+    for branch in branches:
+        server.ask(branch)
+    assert server.model.saves == 4096 // 256 + 8
+    assert server.cache.counts().saved_bytes == server.count_bytes_in_ram() == 4096 + 8 * 160
+    assert [server.ask([*branch, 0]) for branch in branches] == [len(branch) for branch in branches]
+
+
+def test_a_shared_history_outlives_the_text_that_brought_it_and_goes_with_the_last():
+    server, history = Server(1, 1 << 20), new(1024)
+    first, second = history + new(160), history + new(160)
+    for prompt in (first, second, new(20)):
+        server.ask(prompt)
+    tier = server.cache.ram_tier
+    tier.remove(next(iter(tier.buffers)))
+    assert tier.used_bytes == server.count_bytes_in_ram() == len(second)
+    assert server.ask([*second, 0]) == len(second)
+    assert tier.used_bytes == server.count_bytes_in_ram() == 0
+
+
+def test_texts_with_different_salts_share_no_memory():
+    server, prompt = Server(1, 1 << 20), new(1024)
+    for salt in "abc":
+        server.ask(prompt, salt=salt)
+    assert server.cache.counts().saved_bytes == server.count_bytes_in_ram() == 2 * 1024
+
+
+def test_a_text_whose_transfer_is_pending_lends_no_pieces():
+    server, history = Server(2, 1 << 20), new(1024)
+    branches = [history + new(160) for _ in range(2)]
+    for branch in branches:
+        server.ask(branch)
+    cache = server.cache
+    for slot, text in list(cache.free.items()):
+        assert cache.ram_tier.insert(text, slot)
+        cache.slots.mark_empty(slot)
+    assert server.ask([*branches[1], 0]) == len(branches[1])
+    assert cache.counts().saved_bytes == server.count_bytes_in_ram()
+
+
 def test_the_number_of_saved_texts_is_bounded(monkeypatch):
     monkeypatch.setattr(ram_tier, "MAX_OFFLOADED_TEXTS", 3)
     server = Server(1, 1 << 20)
@@ -215,9 +261,7 @@ def test_any_traffic_gets_its_own_rows_and_leaves_the_counts_right(seed):
         prompt = stem[: dice.choice((600, dice.randrange(600)))] + new(dice.randint(1, 200))
         running.append(server.start(prompt, new(dice.randrange(100)), dice.choice("aaab")))
         texts.append(running[-1].tokens)
+        assert cache.counts().saved_bytes == server.count_bytes_in_ram()
     assert cache.counts().restored
-    assert cache.counts().saved_bytes == sum(
-        len(rows) for one in cache.ram_tier.buffers.values() for rows in one.pieces.values()
-    )
     held = [*cache.slots.slots_by_text(), *cache.ram_tier.buffers]
     assert cache.index._ref_counts.total() * 16 == sum(text.cached_tokens for text in held)
