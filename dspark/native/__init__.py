@@ -16,7 +16,7 @@ from msgspec import Struct
 from dspark.native.loader import FOLDER, LibraryError, NativeLibrarySpec
 
 # The ABI version, which must equal INTERFACE in rows.c.
-INTERFACE = 12
+INTERFACE = 13
 
 _POINTER = ctypes.c_void_p
 _SIZE = ctypes.c_int64
@@ -35,6 +35,7 @@ _ARGUMENTS = {
     "dspark_philox": (ctypes.c_uint32,) * 6,
     "dspark_repeat_draws": (*(_POINTER,) * 2, _SIZE, _SIZE, *(_POINTER,) * 2),
     "dspark_exponentials": (_POINTER, _SIZE),
+    "dspark_sum_of_exponentials": (_POINTER, _SIZE, _DOUBLE, *(_POINTER,) * 3, _SIZE),
     "dspark_target_row": (_POINTER, _SIZE, _DOUBLE, *(_POINTER,) * 3, _SIZE),
     "dspark_block_shares": (_POINTER, _SIZE, *(_POINTER,) * 2, *(_SIZE,) * 2, _POINTER),
     "dspark_block_token": (_POINTER, _SIZE, _POINTER, *(_SIZE,) * 2, *(_POINTER,) * 2),

@@ -10,7 +10,7 @@ have no error messages of their own.
 """
 
 from collections.abc import Sequence
-from ctypes import Structure, c_double, c_size_t, c_void_p
+from ctypes import Structure, byref, c_double, c_size_t, c_void_p
 from struct import pack
 from typing import Any
 
@@ -59,6 +59,20 @@ def exponentiate(values: Array) -> bool:
     if library is None or values.dtype != np.float64 or not values.flags.carray:
         return False
     return not library.dspark_exponentials(address_of(values), values.size)
+
+
+def sum_of_exponentials(logits: Array, max_logit: float) -> float | None:
+    """Return the sum of exp(logit - `max_logit`) over float32 logits [n], whose finite maximum that must be."""
+    library = native.choice().library
+    if library is None or logits.dtype != np.float32 or logits.ndim != 1:
+        return None
+    logits = _contiguous(logits)
+    scratch = np.empty(logits.size, np.float64)
+    result = c_double()
+    library.dspark_sum_of_exponentials(
+        address_of(logits), logits.size, max_logit, byref(result), address_of(scratch), *_thread_pool
+    )
+    return result.value
 
 
 def target_row(logits: Array, temperature: float) -> Int64s | None:

@@ -17,7 +17,7 @@
 #include "rows.h"
 
 /* The ABI version. Raise it with every change of an exported function, so that Python refuses a stale build. */
-#define INTERFACE 12
+#define INTERFACE 13
 
 enum {
     GROUP_SIZE = 32,      /* the first pass of top-k takes the maximum of each group of this many values */

@@ -214,26 +214,45 @@ static void run_task(void (*work)(void *, int, int), void *context, int64_t leng
         work(context, 0, 1);
 }
 
+/* Divide the row into parts, and run pass 2. It leaves the sum of all weights in sums[0]. */
+static void sum_weights(SoftmaxJob *job, int64_t length, ThreadPool pool)
+{
+    const int parts = is_parallel(length, pool) ? PARTS : 1;
+    job->parts = parts;
+    job->bounds[parts] = length;
+    for (int step = parts; step > 1; step /= 2)
+        for (int i = 0; i < parts; i += step)
+            job->bounds[i + step / 2] = job->bounds[i] + left_half(job->bounds[i + step] - job->bounds[i]);
+    run_task(exp_task, job, length, pool);
+    for (int step = 1; step < parts; step *= 2)
+        for (int i = 0; i < parts; i += 2 * step)
+            job->sums[i] += job->sums[i + step];
+}
+
+/* Store the sum of exp(logit - max_logit) over logits[length] in `sum`, for logprobs. Returns 0.
+ *
+ * `max_logit` must be the largest logit, and finite. It requires scratch[length]. `run` may be NULL for one thread. */
+EXPORT int64_t dspark_sum_of_exponentials(const float *logits, int64_t length, double max_logit, double *sum,
+                                          int64_t *scratch, threadpool_run *run, int64_t threads)
+{
+    SoftmaxJob job = {.logits = logits, .params = {max_logit, 1.0}, .tickets = scratch};
+    sum_weights(&job, length, (ThreadPool){run, threads});
+    *sum = job.sums[0];
+    return 0;
+}
+
 /* Run passes 2 and 3 on logits that are all finite. Returns 0, or REFUSED if a sum is implausible. */
 static int64_t softmax_to_tickets(const float *logits, int64_t length, SoftmaxParams params, int64_t *tickets,
                                   ThreadPool pool)
 {
-    const int parts = is_parallel(length, pool) ? PARTS : 1;
-    SoftmaxJob job = {.logits = logits, .params = params, .tickets = tickets, .parts = parts};
-    job.bounds[parts] = length;
-    for (int step = parts; step > 1; step /= 2)
-        for (int i = 0; i < parts; i += step)
-            job.bounds[i + step / 2] = job.bounds[i] + left_half(job.bounds[i + step] - job.bounds[i]);
-    run_task(exp_task, &job, length, pool);
-    for (int step = 1; step < parts; step *= 2)
-        for (int i = 0; i < parts; i += 2 * step)
-            job.sums[i] += job.sums[i + step];
+    SoftmaxJob job = {.logits = logits, .params = params, .tickets = tickets};
+    sum_weights(&job, length, pool);
     if (!(job.sums[0] >= 1.0 && job.sums[0] <= (double)length))
         return REFUSED;
     run_task(round_down_task, &job, length, pool);
     int64_t leftover = TOTAL_TICKETS;
     int64_t argmax = -1;
-    for (int i = 0; i < parts; i++) {
+    for (int i = 0; i < job.parts; i++) {
         leftover -= job.floors[i].sum;
         if (argmax < 0 && job.floors[i].argmax >= 0)
             argmax = job.bounds[i] + job.floors[i].argmax;

@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from dspark.native import portable_math
+from dspark.native import kernels, portable_math
 from dspark.sampling.exponential import exponentiate
 from dspark.sampling.processors import LogitsError
 from dspark.sampling.row import Float32s, Float64s
@@ -38,21 +38,29 @@ class LogprobReader:
 
     def read(self, logits: Float32s | Float64s, token: int, top: int, named: Sequence[int] = ()) -> TokenLogprob:
         """Return the logprob of `token`, and of the `named` tokens or else the `top` likeliest. Raises LogitsError."""
-        peak = float(logits.max())
+        likeliest_id = int(logits.argmax())  # that of a NaN, if there is one
+        peak = logits.item(likeliest_id)
         logit = logits.item(token)
         if not math.isfinite(peak):
             raise LogitsError("the target's logits are not finite")
-        # The last bits of NumPy's `exp` depend on the processor, and `best_of` ranks answers by these values.
-        weights = np.subtract(logits, peak, out=self._weights, dtype=np.float64)
-        exponentiate(weights)
-        log_normaliser = peak + portable_math.log(float(weights.sum()))
+        log_normaliser = peak + portable_math.log(self._sum_exponentials(logits, peak))
         rank = 1 if logit == peak else 1 + int(np.count_nonzero(logits > logit))
         if named:
             reported_ids = sorted(set(named), key=lambda i: (-logits.item(i), i))
+        elif top > 1:
+            reported_ids = _likeliest(logits, top)
         else:
-            reported_ids = _likeliest(logits, top) if top else []
+            reported_ids = [likeliest_id] if top else []
         top_logprobs = tuple((i, max(LOWEST, logits.item(i) - log_normaliser)) for i in reported_ids)
         return TokenLogprob(token, max(LOWEST, logit - log_normaliser), rank, top_logprobs)
+
+    def _sum_exponentials(self, logits: Float32s | Float64s, peak: float) -> float:
+        if (total := kernels.sum_of_exponentials(logits, peak)) is not None:
+            return total
+        # The last bits of NumPy's `exp` depend on the processor, and `best_of` ranks answers by these values.
+        weights = np.subtract(logits, peak, out=self._weights, dtype=np.float64)
+        exponentiate(weights)
+        return float(weights.sum())
 
 
 def _likeliest(logits: Float32s | Float64s, count: int) -> list[int]:

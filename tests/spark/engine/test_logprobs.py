@@ -3,8 +3,10 @@
 import numpy as np
 import pytest
 
+from dspark import native
+from dspark.native import kernels, step_library
 from dspark.sampling.logprobs import LOWEST, LogprobReader
-from dspark.sampling.processors import SamplingPolicy, process_logits, target_row
+from dspark.sampling.processors import LogitsError, SamplingPolicy, process_logits, target_row
 from dspark.sampling.tickets import TOTAL
 from tests.support.rig import build_rig, plain_settings
 
@@ -18,6 +20,30 @@ def test_the_likeliest_come_in_order_and_all_is_finite(vocab):
     assert (entry.logprob, entry.rank) == (LOWEST, vocab)
     wanted = np.maximum(LOWEST, row[order] - np.logaddexp.reduce(row.astype(np.float64)))
     assert np.allclose(entry.top, np.stack([order, wanted], axis=1), atol=1e-5)
+
+
+@pytest.mark.parametrize("vocab", [7, 8191, 8201, 49_152, 151_643])
+def test_logprobs_have_the_bits_of_numpy_in_any_number_of_threads(monkeypatch, vocab):
+    random = np.random.default_rng(vocab)
+    plain = (3 * random.standard_normal(vocab)).astype(np.float32)
+    plain[[vocab // 3, vocab - 1]] = 20  # of equal peaks, the first is the likeliest
+    masked = np.where(random.random(vocab) < 0.1, -np.inf, plain).astype(np.float32)
+    rows = [plain, masked, 200 * plain, np.repeat(plain, 2)[::2]]
+    reader = LogprobReader(vocab)
+    with native.using(native.LibraryChoice(None, "numpy")):
+        top_two = [reader.read(row, 1, 2) for row in rows]
+    expected = [entry._replace(top=entry.top[:1]) for entry in top_two]
+    monkeypatch.setattr(kernels, "_thread_pool", kernels._thread_pool)
+    for threads in (1, 2, 3):
+        step_library.share_threads_with_sampling(threads)
+        assert [reader.read(row, 1, 1) for row in rows] == expected
+        step_library.park_threads()
+
+
+@pytest.mark.parametrize("spoiled", [np.nan, np.inf])
+def test_a_row_with_a_logit_that_is_not_finite_is_refused(spoiled):
+    with pytest.raises(LogitsError):
+        LogprobReader(3).read(np.float32([9, spoiled, 1]), 0, 1)
 
 
 @pytest.mark.parametrize(
