@@ -10,6 +10,9 @@ class UserError(ValueError):
     `reason`. Give the parts separately if a caller rewords the error, so that it need not parse the text.
     """
 
+    needs_torch = False
+    """Whether installing torch is the remedy, which `make serve` then applies."""
+
     def __init__(self, reason: str = "", *, option: str = "", value: object = "", remedy: str = "") -> None:
         self.option = option
         self.value = str(value)
@@ -24,6 +27,12 @@ class UserError(ValueError):
     def _format(self, option: str) -> str:
         subject = " ".join(filter(None, (option, self.value)))
         return ": ".join(filter(None, (subject, self.reason, self.remedy)))
+
+
+class MissingTorchError(UserError):
+    """A feature needs torch, which is not installed."""
+
+    needs_torch = True
 
 
 class WeightsChangedError(UserError):
@@ -46,6 +55,14 @@ class HungError(RuntimeError):
     """A thread has made no progress in time. It cannot be ended, so only a new process can help."""
 
     EXIT_STATUS = 70  # EX_SOFTWARE
+
+
+class CommandFailedExit(SystemExit):
+    """Ends a command with status 1 and one line, for a failure that is no fault of its configuration."""
+
+    def __init__(self, reason: str) -> None:
+        super().__init__(f"dspark: {reason}")
+        self.reason = reason
 
 
 def is_out_of_memory(error: BaseException) -> bool:

@@ -19,7 +19,7 @@ import typer
 from dspark import __version__, system
 from dspark.app import interrupts, laboratory
 from dspark.app.options import help_pages
-from dspark.errors import DeviceFailedError, GroupBrokenError, HungError, UserError
+from dspark.errors import CommandFailedExit, DeviceFailedError, GroupBrokenError, HungError, UserError
 from dspark.process.children import handover, link
 from dspark.process.files import temporary_folder
 from dspark.process.installation import packages
@@ -252,16 +252,15 @@ def main(transport: Transport | None = None) -> None:
             # On Windows, typer would expand `*`, `$NAME` and `%NAME%` even in a quoted question or API key.
             app(obj=transport, windows_expand_args=False)
     except (UserError, GroupBrokenError) as error:
-        if venv and packages.NEEDS_TORCH in str(error):  # by its text, since a worker may have sent the error
+        needs_torch = isinstance(error, UserError) and error.needs_torch
+        if venv and needs_torch:
             _restart_with_torch(venv, environment)
-        logs.print_last_line(str(error))
+        logs.print_last_line(str(error), needs_torch=needs_torch)
         raise SystemExit(2 if isinstance(error, UserError) else error.EXIT_STATUS) from None
     except (DeviceFailedError, HungError) as error:  # freeing the model could abort the process, or hang
         logs.exit_at_once(str(error), error.EXIT_STATUS)
-    except SystemExit as ending:
-        if not (isinstance(ending.code, str) and ending.code.startswith("dspark: ")):
-            raise
-        logs.print_last_line(ending.code.removeprefix("dspark: "))  # the interpreter would wait for a full pipe
+    except CommandFailedExit as ending:
+        logs.print_last_line(ending.reason)  # the interpreter would wait for a full pipe
         raise SystemExit(1) from None
     except KeyboardInterrupt:  # typer handles it only once a command runs
         raise SystemExit(130) from None

@@ -266,9 +266,7 @@ def _codec_text(judgements: list[Judgement], verbose: bool) -> str:
     from dspark_proto.codec_pipe.runner import Verdict
 
     quiet_verdicts = (Verdict.PASSED, Verdict.UNSUPPORTED)
-    asked_judgements = [
-        judgement for judgement in judgements if verbose or not judgement.detail.startswith("not asked")
-    ]
+    asked_judgements = [judgement for judgement in judgements if verbose or judgement.was_asked]
     lines = [
         str(judgement)
         for judgement in asked_judgements

@@ -18,7 +18,15 @@ from dspark.sampling.schemas.source import Schema
 
 
 class GrammarError(ValueError):
-    """A grammar cannot be compiled or followed, or a token was added that it does not allow at this place."""
+    """A grammar cannot be compiled or followed, or a token was added that it does not allow at this place.
+
+    `schema_name` is that of the schema at fault, if there is one.
+    """
+
+    def __init__(self, reason: str, schema_name: str = "") -> None:
+        super().__init__(f"{schema_name}: {reason}" if schema_name else reason)
+        self.reason = reason
+        self.schema_name = schema_name
 
 
 class GrammarSpec(Struct, frozen=True):

@@ -22,7 +22,7 @@ from dspark.process.calls.parent import ChildConnection, ChildEndedError, ChildP
 from dspark.process.health import progress
 from dspark.sampling.schemas.gaps import SchemaGaps
 from dspark.sampling.schemas.rules import schema_rules
-from dspark.sampling.schemas.source import Schema
+from dspark.sampling.schemas.source import Schema, SchemaError
 from dspark.sampling.schemas.writer import MAX_PROPERTIES
 
 CPU_SECONDS = 2.0
@@ -103,7 +103,9 @@ class GrammarTrial:
 
     def __init__(self, vocabulary: GuidanceVocabulary) -> None:
         self._vocabulary = vocabulary
-        self._child = ChildProcess("the process that compiles grammars", __name__, expected_errors=[ValueError])
+        self._child = ChildProcess(
+            "the process that compiles grammars", __name__, expected_errors=[SchemaError, ValueError]
+        )
         self._connection: ChildConnection | None = None
         """The connection to the child that has been sent the vocabulary."""
 

@@ -29,7 +29,7 @@ from dspark.sampling.grammar_trial import GrammarTrial, GuidanceVocabulary, limi
 from dspark.sampling.mask_time import MaskTime
 from dspark.sampling.row import Mask
 from dspark.sampling.schemas.gaps import SchemaGaps
-from dspark.sampling.schemas.source import Schema
+from dspark.sampling.schemas.source import Schema, SchemaError
 
 LONGEST_SOURCE = 1024 * 1024
 _CACHED_GRAMMARS = 32
@@ -66,7 +66,7 @@ class GrammarCompiler:
         self._tokenizer = LLTokenizer(TokenizerWrapper(self._vocabulary))
         self._idle_trials: list[GrammarTrial] = []
         """The child processes that are not in use. A thread takes one for the time of a compilation."""
-        self._results: dict[GrammarSpec, GrammarDefinition | str] = {}
+        self._results: dict[GrammarSpec, GrammarDefinition | GrammarError] = {}
         """Each grammar's definition, or why it was refused. The least recently used grammar comes first."""
         self._lock = threading.Lock()
 
@@ -75,8 +75,8 @@ class GrammarCompiler:
         with self._lock:
             if (result := self._results.pop(spec, None)) is not None:
                 self._results[spec] = result
-        if isinstance(result, str):
-            raise GrammarError(result)
+        if isinstance(result, GrammarError):
+            raise GrammarError(result.reason, result.schema_name)
         return result
 
     def compile(self, spec: GrammarSpec, while_waiting: Callable[[], None] = lambda: None) -> CompiledGrammar:
@@ -92,12 +92,13 @@ class GrammarCompiler:
         try:
             initial_state = self._compile(spec, while_waiting)
         except GrammarError as error:
-            self._cache_result(spec, str(error))
+            # The cache gets a copy, because a raised error keeps its frames alive.
+            self._cache_result(spec, GrammarError(error.reason, error.schema_name))
             raise
         self._cache_result(spec, initial_state.definition)
         return initial_state
 
-    def _cache_result(self, spec: GrammarSpec, result: GrammarDefinition | str) -> None:
+    def _cache_result(self, spec: GrammarSpec, result: GrammarDefinition | GrammarError) -> None:
         with self._lock:
             self._results[spec] = result
             # A grammar with many tools counts as several.
@@ -112,6 +113,8 @@ class GrammarCompiler:
             text, gaps = trial.translate_grammar(kind, source, schemas, while_waiting)
         except RecursionError:
             raise GrammarError("it is nested too deeply") from None
+        except SchemaError as error:
+            raise GrammarError(_shorten_message(error.reason), error.schema_name) from None
         except ValueError as error:
             raise GrammarError(_shorten_message(str(error))) from None
         finally:

@@ -5,7 +5,6 @@ option of dspark's own server.
 """
 
 import difflib
-import re
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
@@ -19,6 +18,7 @@ from dspark.startup.capacity import WORKER_SLOTS
 from dspark.targets.checkpoint_line import check_name
 from dspark_proto.limits import DEADLINE_MS_MAX, POSITION_MAX
 from dspark_proto.transports import CurveFiles, Security, TlsFiles, TransportError
+from dspark_proto.transports.base import UnencryptedLinkError
 from dspark_proto.transports.curve import read_public_keys, read_secret_key
 from dspark_proto.transports.endpoint import completed
 from dspark_proto.transports.security import check_fits, read_private, read_secret
@@ -117,27 +117,25 @@ def parse(raw: Mapping[str, Any] | None) -> PluginOptions:
         if 0 < len(missing) < len(names):
             raise UserError(f"speculator_options.{missing[0]} is missing: give all of {', '.join(names)}")
     for address in options.workers:
-        line = workers_file.WorkerLine(address, where="speculator_options.workers:")
+        line = workers_file.WorkerLine(address, option="speculator_options.workers")
         if options.workers.count(address) > 1:
-            raise UserError(f"{line.where} {address} is there twice: name every worker once")
+            raise line.error(f"{address} is there twice: name every worker once")
         try:
             check_fits(address, options.security)
+        except UnencryptedLinkError as error:
+            raise line.error(error.describe('--private-network (here "private_network": true)')) from None
         except TransportError as error:
-            reason = str(error).replace("--private-network", '--private-network (here "private_network": true)')
-            raise UserError(f"{line.where} {reason}") from None
+            raise line.error(str(error)) from None
     return options
 
 
 @contextmanager
 def naming_fields_in_errors() -> Iterator[None]:
-    """Reword a UserError that begins with a command-line option, so that it names the field of the same name."""
+    """Reword a UserError about a command-line option, so that it names the field of the same name."""
     try:
         yield
     except UserError as error:
-        match = re.match(r"(?:--)?([\w-]+)(.*)", str(error), re.DOTALL)
-        if match is None:
-            raise
-        name = "workers" if match[1] == "worker" else match[1].replace("-", "_")
+        name = "workers" if error.option == "--worker" else error.option.removeprefix("--").replace("-", "_")
         if name not in PluginOptions.model_fields:
             raise
-        raise UserError(f"speculator_options.{name}{match[2]}") from None
+        raise UserError(error.rename_option(error.option, f"speculator_options.{name}")) from None

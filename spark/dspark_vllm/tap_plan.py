@@ -57,7 +57,8 @@ def reserve_unified_memory(store: TapStore) -> None:
     store_gib = store.rows.nbytes / GIB
     free_gib = host_memory.free_bytes() / GIB
     if store_gib > free_gib:
-        raise UserError(f"tap_memory_gib {store_gib:.3g} is more than the {free_gib:.3g} GiB that are free: give less")
+        reason = f"that is more than the {free_gib:.3g} GiB that are free: give less"
+        raise UserError(reason, option="tap_memory_gib", value=f"{store_gib:.3g}")
     store.make_resident()
     logger.info(
         'host and GPU share their memory, so %.3g GiB for taps are taken from the KV cache: "tap_memory_gib" sets that',

@@ -45,7 +45,7 @@ def test_only_an_integrated_gpu_gets_the_tap_memory_before_the_model_loads(tiny_
 
 def test_tap_memory_that_an_integrated_gpu_lacks_is_refused_before_it_is_touched(tiny_pair, monkeypatch):
     monkeypatch.setattr(host_memory, "free_bytes", lambda: 2**27)
-    with FakeCuda(is_integrated=True), pytest.raises(UserError, match=r"options.tap_memory_gib 0.25 .* 0.125 GiB"):
+    with FakeCuda(is_integrated=True), pytest.raises(UserError, match=r"options.tap_memory_gib 0.25: .* 0.125 GiB"):
         new_speculator(tiny_pair, tap_memory_gib=0.25)
 
 

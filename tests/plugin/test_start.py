@@ -107,6 +107,13 @@ def test_tap_memory_that_cannot_work_is_refused(tiny_pair, gib, message):
         connect(pair.target, pair.drafter, [], tap_memory_gib=gib).__enter__()
 
 
+def test_only_an_errors_option_is_renamed_and_not_its_first_word():
+    with pytest.raises(UserError, match=r"^target layers differ$"), naming_fields_in_errors():
+        raise UserError("target layers differ")
+    with pytest.raises(UserError, match=r"^speculator_options.workers_file w: gone$"), naming_fields_in_errors():
+        raise UserError("gone", option="--workers-file", value="w")
+
+
 def test_other_versions_of_vllm_are_named(caplog):
     versions.check("0.35.1+cu130")
     versions.check("0.36.0")

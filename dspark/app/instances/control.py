@@ -15,7 +15,7 @@ from dspark import system
 from dspark.app.instances import registry
 from dspark.app.instances.log_view import POLL_S, LogView
 from dspark.app.instances.registry import ServerInstance
-from dspark.errors import UserError
+from dspark.errors import CommandFailedExit, UserError
 
 if TYPE_CHECKING:
     from dspark.hub.model_names import ResolvedName
@@ -103,7 +103,7 @@ def stop(instance: ServerInstance) -> None:
             (instance.folder / registry.STOP_FILE).touch()
             while not system.try_lock(lock.fileno()):
                 if time.monotonic() > deadline_s:
-                    raise SystemExit(f"dspark: the server does not react: kill process {instance.record.pid}")
+                    raise CommandFailedExit(f"the server does not react: kill process {instance.record.pid}")
                 time.sleep(POLL_S)
     except FileNotFoundError:
         pass  # it has just ended by itself

@@ -18,7 +18,7 @@ from dspark.app.instances.log_view import LogView
 from dspark.app.instances.registry import state_root
 from dspark.app.launcher import protocol, slurm, state, tools, verdict
 from dspark.app.launcher.cluster import ClusterSpec
-from dspark.errors import UserError
+from dspark.errors import CommandFailedExit, UserError
 from dspark.process.output.streams import escape_line
 from dspark.process.output.tables import as_columns
 from dspark_spark.monitoring import speedup_view
@@ -184,7 +184,7 @@ class ClusterControl:
             with _explain_interrupt(f"{self.folder.name} goes on stopping, and its requests keep their time"):
                 view.follow(until=lambda: not self.is_alive() or time.monotonic() > deadline_s)
             if self.is_alive():
-                raise SystemExit(f"dspark: the launcher (process {record['pid']}) does not answer: kill it")
+                raise CommandFailedExit(f"the launcher (process {record['pid']}) does not answer: kill it")
             if self.folder.record()["state"] != "stopped":
                 raise SystemExit(1)
 

@@ -5,7 +5,7 @@ import sys
 
 from dspark import system
 from dspark.app.launcher import gpus
-from dspark.errors import UserError
+from dspark.errors import CommandFailedExit, UserError
 from dspark.process.access import api_keys, secret_files
 from dspark.process.files.user_folders import expand_home
 from dspark_vllm import ENGINE_WATCH, KEY_FILE_VARIABLE, KEY_GUARD
@@ -25,7 +25,7 @@ def main(argv: list[str]) -> None:
     try:
         options = [*options, "--headless"] if is_headless else [*_prepare_middleware(options), *options]
     except UserError as error:
-        raise SystemExit(f"dspark: {error}") from None
+        raise CommandFailedExit(str(error)) from None
     gpus.rotate_visible_gpus()  # vLLM takes the first GPUs that it sees, so this process's GPUs must come first
     os.execv(sys.executable, [sys.executable, "-P", "-m", "vllm.entrypoints.cli.main", "serve", model, *options])
 

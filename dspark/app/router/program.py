@@ -21,7 +21,7 @@ from dspark import system
 from dspark.app.router import control, control_server, discovery, routes, tls
 from dspark.app.router.models import RouterModels
 from dspark.app.serving import ports
-from dspark.errors import UserError
+from dspark.errors import CommandFailedExit, UserError
 from dspark.process.access.api_keys import read_key_variable
 from dspark.process.children import handover, link
 from dspark.process.health import event_loop_watch
@@ -184,7 +184,7 @@ def main() -> None:
         loop_factory = uvicorn.Config("", loop=system.EVENT_LOOP, log_config=None).get_loop_factory()
         asyncio.run(_serve(args, secret), loop_factory=loop_factory)
     except (UserError, OSError) as error:
-        raise SystemExit(f"dspark: {error}") from None
+        raise CommandFailedExit(str(error)) from None
 
 
 if __name__ == "__main__":

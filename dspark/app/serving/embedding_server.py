@@ -12,7 +12,7 @@ from dspark.app.console import say
 from dspark.app.instances import loaded_model, registry
 from dspark.app.serving import endpoints, process_setup
 from dspark.app.serving.placement import RankPlacement
-from dspark.errors import DeviceFailedError, HungError, UserError, describe_error
+from dspark.errors import CommandFailedExit, DeviceFailedError, HungError, UserError, describe_error
 from dspark.models.engines import register
 from dspark.models.engines.embedding import MAX_PASS_INPUTS, EmbeddingModel
 from dspark.models.text.pairs import TokenSequence
@@ -166,4 +166,4 @@ def _stop(engine: EmbeddingEngine) -> None:
     if isinstance(failure, HungError | DeviceFailedError):
         raise failure
     if failure is not None:
-        raise SystemExit(f"dspark: the engine failed, start it again: {describe_error(failure)}")
+        raise CommandFailedExit(f"the engine failed, start it again: {describe_error(failure)}")

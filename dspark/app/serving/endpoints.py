@@ -24,7 +24,7 @@ from dspark import __version__
 from dspark.app import console, interrupts
 from dspark.app.console import say
 from dspark.app.serving import access, ports, trainer_access
-from dspark.errors import HungError, UserError, describe_error
+from dspark.errors import CommandFailedExit, HungError, UserError, describe_error
 from dspark.models.identity import DEFAULTS, PARTS, TEMPLATE, TOKENIZER, ModelIdentity
 from dspark.process.access import certificates
 from dspark.process.access.api_keys import KEY_VARIABLE, check_api_key, read_api_keys, read_key_variable
@@ -424,7 +424,7 @@ def serve_endpoint(
         raise HungError(f"{spark.engine.failure}: start the server again")
     if spark.engine.failure is not None:
         device_health.check(device)
-        raise SystemExit(f"dspark: the engine failed, start it again: {describe_error(spark.engine.failure)}")
+        raise CommandFailedExit(f"the engine failed, start it again: {describe_error(spark.engine.failure)}")
 
 
 def prepare_exit(error: HungError) -> None:

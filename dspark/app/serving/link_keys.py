@@ -65,18 +65,13 @@ def link_security(link: LinkOptions) -> Security:
 
 
 def _check_tls(files: TlsFiles) -> None:
-    from dspark_proto.transports import TransportError
+    from dspark_proto.transports.base import TlsFileError
     from dspark_proto.transports.tls import check_files
 
     try:
         check_files(files)
-    except TransportError as error:
-        flag_by_error_prefix = {f"{files.key}:": "--tls-key", f"{files.ca}:": "--tls-ca"}
-        option = next(
-            (flag for prefix, flag in flag_by_error_prefix.items() if str(error).startswith(prefix)),
-            "--tls-certificate",
-        )
-        raise UserError(f"{option} {error}") from None
+    except TlsFileError as error:
+        raise UserError(f"--tls-{error.field} {error}") from None
 
 
 def _check_readable(option: str, read: Callable[[Path], object], path: Path) -> None:

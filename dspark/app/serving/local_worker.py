@@ -237,7 +237,9 @@ class LocalWorker:
             problem += f" ({crash})"
         if last_lines := list(child.tail)[-ERROR_OUTPUT_LINES:]:
             problem += ":\n" + "\n".join(map(logs.message_of, last_lines))
-        return WorkerStartError(f"the drafter worker {problem}")
+        error = WorkerStartError(f"the drafter worker {problem}")
+        error.needs_torch = child.needs_torch
+        return error
 
     def _spawn(self) -> Child:
         try:

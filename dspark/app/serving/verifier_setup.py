@@ -29,7 +29,6 @@ from dspark.models.engines.engine import PACKED, ModelEngine
 from dspark.models.files import kept_files
 from dspark.process.children import link as parent_link
 from dspark.process.hardware.device_health import check_device
-from dspark.process.installation.packages import NEEDS_TORCH
 from dspark.process.memory import garbage
 from dspark.startup.settings import (
     DecodingOptions,
@@ -160,7 +159,7 @@ class VerifierRunner:
         except WorkerSlowError:
             say(f"warning: the drafter is still loading after {START_TIMEOUT_S:.0f} s: it will draft once it is ready")
         except WorkerStartError as error:
-            dtype_needs_torch = self.model.requested.dtype != "auto" and NEEDS_TORCH in str(error)
+            dtype_needs_torch = self.model.requested.dtype != "auto" and error.needs_torch
             if self.model.pair.is_named or dtype_needs_torch:
                 raise
             self._local_workers.drop(worker)

@@ -67,6 +67,7 @@ def _describe(error: Exception) -> dict[str, object]:
     return {
         "types": [error_type.__name__ for error_type in type(error).__mro__],
         "text": str(error),
+        "arguments": getattr(error, "constructor_arguments", [str(error)]),  # an error with fields lists those
         "repr": repr(error),
         "traceback": "".join(traceback.format_exception(error)),
     }

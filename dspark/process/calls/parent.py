@@ -235,7 +235,7 @@ class ChildConnection:
     def _rebuild_error(self, error_fields: Mapping[str, Any]) -> Exception:
         for error_type in self._expected_errors:
             if error_type.__name__ in error_fields["types"]:
-                return error_type(error_fields["text"])
+                return error_type(*error_fields["arguments"])
         error = ChildError(f"{self._title} has failed with {error_fields['repr']}")
         error.add_note(error_fields["traceback"])
         return error

@@ -73,6 +73,8 @@ class Child:
         """Whether the child has said that it takes no new requests."""
         self.failure: str | None = None
         """The reason for its exit that the child has reported."""
+        self.needs_torch = False
+        """Whether that reason is that torch is not installed."""
         self.hang: str | None = None
         """Why the child was killed as hung, if it was."""
         self.tail: deque[str] = deque(maxlen=TAIL_LINES)
@@ -203,6 +205,7 @@ class Child:
             self.is_stopping = True
         elif event == ChildEvent.FAILURE:
             self.failure = message["reason"]
+            self.needs_torch = message.get("needs_torch", False)
         self._is_in_on_message = True
         try:
             with suppress(OSError, ValueError):  # the log that it was for is closed

@@ -47,7 +47,7 @@ class ChildEvent(StrEnum):
     STOPPING = "stopping"
     """The child takes no new requests, and will exit."""
     FAILURE = "failure"
-    """The child exits for this `reason`."""
+    """The child exits for this `reason`. It may add that it `needs_torch`."""
     NOTICE = "notice"
     """A start-up line for the parent to show: its `text`, and whether it `is_warning`."""
     ACTIVITY = "activity"

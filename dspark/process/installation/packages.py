@@ -12,11 +12,10 @@ from contextlib import contextmanager
 from importlib import metadata
 
 from dspark import system
-from dspark.errors import UserError
+from dspark.errors import MissingTorchError, UserError
 from dspark.process.hardware import nvidia
 
 TORCH = "torch>=2.13,<2.17"
-NEEDS_TORCH = "needs torch, which is not installed"
 
 
 def has(module: str) -> bool:
@@ -57,8 +56,8 @@ def install_remedy(*words: str) -> str:
     return quote_command([*program, "install", *words])
 
 
-def _missing_torch_error(what: str) -> UserError:
-    return UserError(f"{what} {NEEDS_TORCH}: run `{install_remedy('torch')}`")
+def _missing_torch_error(what: str) -> MissingTorchError:
+    return MissingTorchError(f"{what} needs torch, which is not installed: run `{install_remedy('torch')}`")
 
 
 def need_torch(what: str, device: str = "cpu") -> None:

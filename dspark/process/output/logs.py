@@ -240,11 +240,11 @@ def exit_at_once(reason: str, status: int) -> NoReturn:
     os._exit(status)
 
 
-def print_last_line(reason: str) -> None:
+def print_last_line(reason: str, *, needs_torch: bool = False) -> None:
     """Tell the parent and the user why the process ends. A full pipe cannot keep a failed server alive for long."""
 
     def write() -> None:
-        link.send(link.ChildEvent.FAILURE, reason=reason)
+        link.send(link.ChildEvent.FAILURE, reason=reason, needs_torch=needs_torch)
         with suppress(OSError, ValueError):
             streams.write_now(sys.stderr, format_printed_line(f"dspark: {reason}", logging.ERROR) + "\n")
 

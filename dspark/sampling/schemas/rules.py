@@ -14,7 +14,7 @@ from dspark.sampling.schemas.notations import GemmaWriter, XmlWriter
 from dspark.sampling.schemas.python_values import PythonCallWriter
 from dspark.sampling.schemas.references import Path, dotted
 from dspark.sampling.schemas.shapes import ShapeGraph, read_shapes
-from dspark.sampling.schemas.source import Notation, Schema
+from dspark.sampling.schemas.source import Notation, Schema, SchemaError
 from dspark.sampling.schemas.standard_form import StandardForm
 from dspark.sampling.schemas.validator_library import build_validator
 from dspark.sampling.schemas.writer import GrammarBuilder, JsonWriter, refused
@@ -26,7 +26,7 @@ _WRITERS = {"json": JsonWriter, "gemma": GemmaWriter, "python": PythonCallWriter
 def schema_rules(schemas: Sequence[Schema]) -> tuple[str, SchemaGaps]:
     """Return the rules that define `schema_0`, `schema_1` and so on, and the gaps in what they enforce.
 
-    Raises ValueError, whose message begins with the schema's name and a colon if it has a name.
+    Raises SchemaError.
     """
     grammar = GrammarBuilder()
     gaps = SchemaGaps()
@@ -42,7 +42,7 @@ def schema_rules(schemas: Sequence[Schema]) -> tuple[str, SchemaGaps]:
             if unenforced_paths or shapes.counts_unlisted_keys() or may_break_schema(schema, shapes):
                 gaps += _describe_gaps(schema, shapes, unenforced_paths)
         except ValueError as error:
-            raise ValueError(f"{schema.name}: {error}" if schema.name else str(error)) from None
+            raise SchemaError(str(error), schema.name) from None
         grammar.lines.append(f"schema_{index}: {start}")
     return "\n".join(grammar.lines), gaps
 

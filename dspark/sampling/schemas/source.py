@@ -22,6 +22,17 @@ SUBSCHEMA_KEYWORDS = {
 }
 
 
+class SchemaError(ValueError):
+    """One of a grammar's schemas cannot be enforced."""
+
+    def __init__(self, reason: str, schema_name: str) -> None:
+        super().__init__(f"{schema_name}: {reason}" if schema_name else reason)
+        self.reason = reason
+        self.schema_name = schema_name
+        self.constructor_arguments = [reason, schema_name]
+        """What the process that compiles grammars sends to its parent."""
+
+
 @dataclass(frozen=True, slots=True)
 class Schema:
     """A JSON schema, and how it is to be enforced."""

@@ -50,6 +50,8 @@ class Judgement:
     verdict: Verdict
     detail: str = ""
     stderr: str = ""
+    was_asked: bool = True
+    """False if the codec had failed for good on an earlier case."""
 
     def __str__(self) -> str:
         return "\n    stderr: ".join([self._headline(), *self.stderr.splitlines()])
@@ -77,7 +79,7 @@ def judge(command: Sequence[str], cases: Iterable[PipeCase], timeout_s: float) -
     with PipeProcess(command) as testee:
         for case in cases:
             if fatal_judgement is not None:
-                yield Judgement(case, fatal_judgement.verdict, "not asked: " + fatal_judgement.detail)
+                yield Judgement(case, fatal_judgement.verdict, "not asked: " + fatal_judgement.detail, was_asked=False)
                 continue
             judgement = _ask(testee, case, timeout_s)
             if judgement.verdict is Verdict.TIMEOUT and not unanswered_in_a_row:

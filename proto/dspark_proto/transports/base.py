@@ -46,6 +46,29 @@ class TransportError(Exception):
     """A transport cannot be opened as configured; the text names what to change."""
 
 
+class TlsFileError(TransportError):
+    """A TLS file cannot be used. ``field`` names it in ``TlsFiles``, and the text begins with its path."""
+
+    def __init__(self, field: str, text: str) -> None:
+        super().__init__(text)
+        self.field = field
+
+
+class UnencryptedLinkError(TransportError):
+    """A link that cannot be encrypted would cross a network that the user has not declared private."""
+
+    def __init__(self, endpoint: str) -> None:
+        self.endpoint = endpoint
+        super().__init__(self.describe("--private-network"))
+
+    def describe(self, option: str) -> str:
+        """Return the error's text for a program in which ``option`` declares a network private."""
+        return (
+            f"{self.endpoint}: UCX cannot be encrypted: if nobody else can read this network, give both ends {option}, "
+            "and otherwise use tcp://"
+        )
+
+
 class ProxyLostError(Exception):
     """The child process that runs UCX for a client is gone, and the client is closed. ``cause`` is in ``CAUSES``."""
 

@@ -22,7 +22,7 @@ from ..errors import LocalProtocolError
 from ..limits import AUTH_NONCE_BYTES, AUTH_SECRET_BYTES_MIN
 from ..registry import ErrorCode
 from . import settings_files
-from .base import TransportError
+from .base import TransportError, UnencryptedLinkError
 from .endpoint import PLAIN_TCP, TLS_TCP, UCX, ZEROMQ_TCP, is_local, scheme_of
 from .renewal import AutoReloaded
 from .text_file import plain_bytes
@@ -149,10 +149,7 @@ def check_fits(endpoint: str, security: Security) -> None:
     if security.tls is None and scheme == TLS_TCP:
         raise TransportError(f"{endpoint}: give the TLS certificates (CA, certificate and key)")
     if scheme == UCX and not is_local(endpoint) and not security.private_network:
-        raise TransportError(
-            f"{endpoint}: UCX cannot be encrypted: if nobody else can read this network, give both ends "
-            f"--private-network, and otherwise use {ZEROMQ_TCP}://"
-        )
+        raise UnencryptedLinkError(endpoint)
 
 
 def read_private(path: Path) -> bytes:

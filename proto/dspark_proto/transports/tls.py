@@ -14,7 +14,7 @@ from typing import Final
 
 from . import settings_files
 from .access_file import AccessFile, AccessFileError, NoKeyError, read_keys
-from .base import TransportError
+from .base import TlsFileError, TransportError
 from .renewal import AutoReloaded
 from .secret_keys import tls_context
 from .security import Security, TlsFiles, read_private
@@ -64,16 +64,17 @@ def renewed_context(endpoint: str, security: Security, *, is_server: bool) -> Au
 
 
 def check_files(files: TlsFiles) -> None:
-    """Raise :class:`TransportError` naming the file that cannot be used at a start."""
-    for path in (files.ca, files.certificate, files.key):
+    """Raise :class:`TlsFileError` for a file that cannot be used at a start."""
+    for field, path in (("ca", files.ca), ("certificate", files.certificate), ("key", files.key)):
         if not settings_files.can_reopen(path):
-            raise TransportError(f"{path}: this file is opened several times, so it cannot be piped: give its path")
+            reason = "this file is opened several times, so it cannot be piped: give its path"
+            raise TlsFileError(field, f"{path}: {reason}")
     try:
         authorities = read_keys(files.ca, _select_certificates)
     except NoKeyError:
-        raise TransportError(f"{files.ca}: no CA certificate in PEM form") from None
+        raise TlsFileError("ca", f"{files.ca}: no CA certificate in PEM form") from None
     except AccessFileError as error:
-        raise TransportError(str(error)) from None
+        raise TlsFileError("ca", str(error)) from None
     _build_context(ssl.PROTOCOL_TLS_CLIENT, authorities, files)
 
 
@@ -107,15 +108,18 @@ def _build_empty_context(protocol: int) -> ssl.SSLContext:
 
 
 def _build_context(protocol: int, authorities: Iterable[bytes], files: TlsFiles) -> ssl.SSLContext:
-    """Build the context of an end that trusts ``authorities``. Raises :class:`TransportError` for its own files."""
-    read_private(files.key)  # only to check its permissions, since the ssl module takes a path
+    """Build the context of an end that trusts ``authorities``. Raises :class:`TlsFileError` for its own files."""
+    try:
+        read_private(files.key)  # only to check its permissions, since the ssl module takes a path
+    except TransportError as error:
+        raise TlsFileError("key", str(error)) from None
     context = _build_empty_context(protocol)
     for certificate in authorities:
         context.load_verify_locations(cadata=certificate)
     try:
         context.load_cert_chain(files.certificate, files.key)
     except OSError as error:
-        raise TransportError(
-            f"{files.certificate}, {files.key}: no certificate with its key in PEM form: {error}"
+        raise TlsFileError(
+            "certificate", f"{files.certificate}, {files.key}: no certificate with its key in PEM form: {error}"
         ) from None
     return context

@@ -88,7 +88,9 @@ def new_tap_store(gib: float, drafter: ResolvedDrafter, slots: int, caches: bool
     try:
         return TapStore(positions, drafter.config.tap_width, positions if caches else 0)
     except MemoryError, OverflowError:
-        raise UserError(f"tap_memory_gib {gib:g} is more than this machine grants: give less") from None
+        raise UserError(
+            "this machine does not grant that much: give less", option="tap_memory_gib", value=f"{gib:g}"
+        ) from None
 
 
 def tap_positions(gib: float, drafter: ResolvedDrafter, slots: int) -> int:
@@ -99,7 +101,8 @@ def tap_positions(gib: float, drafter: ResolvedDrafter, slots: int) -> int:
     positions = int(gib * GIB) // row_bytes
     if positions < min_positions:
         needed_gib = math.ceil(1000 * min_positions * row_bytes / GIB) / 1000
-        raise UserError(f"tap_memory_gib {gib:g} is too little for {slots} requests: give at least {needed_gib:g}")
+        reason = f"that is too little for {slots} requests: give at least {needed_gib:g}"
+        raise UserError(reason, option="tap_memory_gib", value=f"{gib:g}")
     return positions
 
 
@@ -115,8 +118,7 @@ def open_links(maker: MemberMaker, workers: Sequence[str] | Path) -> tuple[Draft
             return _link_or_pool(_make_members(maker, workers)), None
     path = workers
     content = workers_file.read(path)
-    option = f"--workers-file {path}:"
-    with _errors_naming_option(option):
+    with _errors_naming_option(workers_file.OPTION, path):
         lines = workers_file.parse(content, path)
         members, errors = _members_by_line(maker, lines, known={}, may_fail=lines)
         pool = DraftPool(list(members.values()))
@@ -125,11 +127,11 @@ def open_links(maker: MemberMaker, workers: Sequence[str] | Path) -> tuple[Draft
 
     def apply(new_lines: Sequence[WorkerLine]) -> None:
         nonlocal members, errors
-        with _errors_naming_option(option):
+        with _errors_naming_option(workers_file.OPTION, path):
             new_members, new_errors = _members_by_line(maker, new_lines, known=members, may_fail=errors)
             if new_members != members:
                 pool.set_members(list(new_members.values()))
-                logger.info("%s %d workers", option, len(new_members))
+                logger.info("%s %s: %d workers", workers_file.OPTION, path, len(new_members))
         members = new_members
         errors = new_errors
         report(None)
@@ -174,7 +176,7 @@ def open_with_local_drafter(
 
 def _make_members(maker: MemberMaker, addresses: Sequence[str]) -> list[PoolMember]:
     if len(set(addresses)) < len(addresses):
-        raise UserError("--worker: an address is there twice: name every worker once")
+        raise UserError("an address is there twice: name every worker once", option="--worker")
     return maker.make([WorkerLine(address) for address in addresses])
 
 
@@ -205,9 +207,9 @@ def _link_or_pool(members: Sequence[PoolMember]) -> DraftLink | DraftPool:
 
 
 @contextmanager
-def _errors_naming_option(option: str) -> Iterator[None]:
+def _errors_naming_option(option: str, value: object = "") -> Iterator[None]:
     """Turn a transport's error into a UserError that names the option at fault."""
     try:
         yield
     except TransportError as error:
-        raise UserError(f"{option} {error}") from None
+        raise UserError(str(error), option=option, value=value) from None

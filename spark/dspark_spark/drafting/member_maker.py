@@ -102,7 +102,7 @@ class MemberMaker(Struct, frozen=True):
         try:
             check_fits(line.address, self.security)
         except TransportError as error:
-            raise UserError(f"{line.where} {error}") from None
+            raise line.error(str(error)) from None
 
     def _read_checkpoint(self, line: WorkerLine) -> tuple[DrafterSpec, Compatibility]:
         """Return the configuration of the checkpoint that this worker serves, and how HELLO describes it."""
@@ -114,7 +114,7 @@ class MemberMaker(Struct, frozen=True):
         except UserError as error:
             if line.drafter is None:
                 raise
-            raise UnusableCheckpointError(f"{line.where} {error}") from None
+            raise line.error(str(error), UnusableCheckpointError) from None
 
     def _other_config(self, directory: Path) -> DrafterSpec:
         """Read another checkpoint's config. Raises UserError unless it reads the same taps as `drafter`."""
@@ -138,4 +138,4 @@ class MemberMaker(Struct, frozen=True):
         try:
             return self.security.authentication(address)
         except TransportError as error:
-            raise UserError(f"--secret-file: {error}") from None
+            raise UserError(str(error), option="--secret-file") from None

@@ -26,35 +26,43 @@ from dspark_proto.transports.text_file import COMMENT_ANYWHERE, TextFileError, e
 PERIOD_S = 1.0
 BYTES_MAX = 65536
 WORKERS_MAX = 64
+OPTION = "--workers-file"
 
 
 @dataclass(frozen=True, slots=True)
 class WorkerLine:
-    """A worker's address, and its drafter's directory or None for the default. `where` names its line in messages.
+    """A worker's address, and its drafter's directory or None for the default.
 
+    Messages name the `option` that gave the address, and its `place` in that option's file, if any.
     Raises UserError for an address that no worker can have.
     """
 
     address: str
     drafter: Path | None = None
-    where: str = field(default="--worker", compare=False)
+    option: str = field(default="--worker", compare=False)
+    place: str = field(default="", compare=False)
 
     def __post_init__(self) -> None:
         try:
             if self.address != IN_PROCESS:  # `MemberMaker` rejects this address if there is no in-process worker
                 check_peer(self.address)
         except TransportError as error:
-            raise UserError(f"{self.where} {error}") from None
+            raise self.error(str(error)) from None
+
+    def error(self, reason: str, error_type: type[UserError] = UserError) -> UserError:
+        """Return an error that names this line."""
+        return error_type(reason, option=self.option, value=self.place)
 
 
 def read(path: Path) -> bytes:
     """Return the file's bytes. Raises UserError when it cannot be read or is too large."""
+    remedy = "write one worker address a line into it"
     try:
         raw = settings_files.read(path, is_watched=True).content
     except OSError as error:
-        raise UserError(f"--workers-file {path}: {error.strerror}: write one worker address a line into it") from None
+        raise UserError(str(error.strerror), option=OPTION, value=path, remedy=remedy) from None
     if len(raw) > BYTES_MAX:
-        raise UserError(f"--workers-file {path}: more than {BYTES_MAX} bytes: write one worker address a line into it")
+        raise UserError(f"more than {BYTES_MAX} bytes", option=OPTION, value=path, remedy=remedy)
     return raw
 
 
@@ -63,17 +71,16 @@ def parse(raw: bytes, path: Path) -> tuple[WorkerLine, ...]:
     try:
         lines = entries(raw, path, COMMENT_ANYWHERE)
     except TextFileError as error:
-        raise UserError(f"--workers-file {error}") from None
+        raise UserError(option=OPTION, value=error) from None  # its text begins with the path
     workers_by_address: dict[str, WorkerLine] = {}
     for line in lines:
-        where = f"--workers-file {line.where}:"
         written_address, *directory = line.text.split(maxsplit=1)
         if (address := completed(written_address)) in workers_by_address:
-            raise UserError(f"{where} {address} is there twice: keep one of the lines")
+            raise UserError(f"{address} is there twice: keep one of the lines", option=OPTION, value=line.where)
         drafter = path.absolute().parent / expand_home(directory[0]) if directory else None
-        workers_by_address[address] = WorkerLine(address, drafter, where)
+        workers_by_address[address] = WorkerLine(address, drafter, OPTION, line.where)
     if len(workers_by_address) > WORKERS_MAX:
-        raise UserError(f"--workers-file {path}: {len(workers_by_address)} workers: name at most {WORKERS_MAX}")
+        raise UserError(f"{len(workers_by_address)} workers: name at most {WORKERS_MAX}", option=OPTION, value=path)
     return tuple(workers_by_address.values())
 
 

@@ -28,10 +28,8 @@ class Constraint(Struct, frozen=True):
         try:
             return await engine.compile_grammar(self.spec)
         except GrammarError as error:
-            schema_names = (schema.name for schema in self.spec.schemas)
-            param = next((name for name in schema_names if str(error).startswith(f"{name}: ")), self.param)
-            reason = str(error).removeprefix(f"{param}: ")
-            raise bad_request(f"{param}: cannot be enforced: {reason}", param, "invalid_grammar") from None
+            param = error.schema_name or self.param
+            raise bad_request(f"{param}: cannot be enforced: {error.reason}", param, "invalid_grammar") from None
 
 
 def constraint_of(fields: GenerationFields) -> Constraint | None:

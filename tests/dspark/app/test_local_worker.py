@@ -86,6 +86,18 @@ def test_a_worker_that_cannot_start_says_why_at_once(script: Callable[[str], Non
     worker.stop()
 
 
+@pytest.mark.parametrize("needs_torch", [True, False])
+def test_a_worker_reports_that_it_needs_torch_apart_from_its_text(script, needs_torch: bool) -> None:
+    report = f"logs.print_last_line('it needs torch, which is not installed', needs_torch={needs_torch})"
+    script(f"{LINK}from dspark.process.output import logs\n{report}\nraise SystemExit(2)\n")
+    worker = supervised(restart=False)
+    worker.start()
+    with pytest.raises(WorkerStartError) as raised:
+        worker.wait_ready(60)
+    worker.stop()
+    assert raised.value.needs_torch is needs_torch
+
+
 def test_its_port_is_reserved_while_it_does_not_listen() -> None:
     worker = supervised(restart=True)
     address = ("127.0.0.1", int(worker.endpoint.rpartition(":")[2]))

@@ -10,7 +10,7 @@ import pytest
 from dspark.app import cli
 from dspark.app.doctor import machine as doctor
 from dspark.app.serving import cores, process_setup
-from dspark.errors import UserError
+from dspark.errors import MissingTorchError, UserError
 from dspark.native import step_library
 from dspark.process.hardware import nvidia
 from dspark.process.installation import packages
@@ -91,11 +91,12 @@ def test_doctor_calls_it_usable_unless_the_kernels_lack_too(lacks_it, monkeypatc
 
 
 @pytest.mark.parametrize(
-    ("error", "status", "steps"), [(packages.NEEDS_TORCH, 0, 2), (packages.NEEDS_TORCH, 1, 1), ("no such file", 0, 0)]
+    ("error", "status", "steps"),
+    [(MissingTorchError(), 0, 2), (MissingTorchError(), 1, 1), (UserError(f"no file is named {COMMAND}"), 0, 0)],
 )
 def test_make_serve_installs_it_and_starts_again_only_once(monkeypatch, error, status, steps):
     def fail(**_):
-        raise UserError(error)
+        raise error
 
     done = []
     monkeypatch.setenv(cli.TORCH_SETUP, "venv")

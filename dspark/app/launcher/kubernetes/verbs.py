@@ -25,7 +25,7 @@ from dspark.app.launcher.kubernetes.objects import FILE_ANNOTATION, ClusterObjec
 from dspark.app.launcher.kubernetes.plan import RolloutPlan
 from dspark.app.launcher.kubernetes.record import LocalRecord, is_same_file
 from dspark.app.launcher.kubernetes.rollout import POLL_S, KubernetesRollout, NotReadyError, RolloutProgress
-from dspark.errors import UserError
+from dspark.errors import CommandFailedExit, UserError
 
 
 def check(cluster: ClusterSpec) -> None:
@@ -267,7 +267,7 @@ def _await_ready(cluster_control: KubernetesControl, timeout_s: int) -> dict[str
     printed_problems: set[str] = set()
     while not (status := cluster_control.status())["healthy"]:
         if status["state"] == "stopped":
-            raise SystemExit(f"dspark: {cluster_control.folder.name} has been stopped meanwhile")
+            raise CommandFailedExit(f"{cluster_control.folder.name} has been stopped meanwhile")
         failures = [f"{name}: {pod['why']}" for name, pod in status["replicas"].items() if pod["why"]]
         for problem in (*status["refusals"], *failures):
             if problem not in printed_problems:
@@ -277,9 +277,9 @@ def _await_ready(cluster_control: KubernetesControl, timeout_s: int) -> dict[str
             progress.check_refusals(status["refusals"], pods=[])
         except NotReadyError as error:
             remedy = f"Kubernetes keeps trying until `dspark stop {cluster_control.folder.name}`"
-            raise SystemExit(f"dspark: {error}\n{remedy}") from None
+            raise CommandFailedExit(f"{error}\n{remedy}") from None
         if time.monotonic() > deadline_s:
-            raise SystemExit(f"dspark: not ready after {timeout_s} s: {status['why']}: see `dspark status`")
+            raise CommandFailedExit(f"not ready after {timeout_s} s: {status['why']}: see `dspark status`")
         time.sleep(POLL_S)
     return status
 
