@@ -182,9 +182,10 @@ class PhraseIndex:
         self._library = library
         corpus = np.concatenate([np.full(TOPIC_TOKENS, BREAK, np.int32), phrases.corpus])
         corpus[corpus == BREAK] = vocab
-        keys, positions = _build_index(corpus, vocab, may_cache)
+        # `bincount` copies the corpus in int64. It goes first, so that the index can reuse that memory.
         surprisal = -np.log((np.bincount(corpus, minlength=vocab + 1) + 1) / (len(corpus) + vocab)).astype(np.float32)
         surprisal[vocab] = 0
+        keys, positions = _build_index(corpus, vocab, may_cache)
         logit_indices = np.full(vocab, -1, np.int32)
         logit_indices[draft_ids] = np.arange(len(draft_ids))
         self._tokens = np.zeros(MAX_CANDIDATES, np.int32)
@@ -240,11 +241,11 @@ def _build_index(
     A key packs the low 16 bits of `ORDERS` tokens. A larger vocabulary therefore has a few false matches, which only
     lower the acceptance rate.
     """
-    keys = np.zeros(len(corpus), np.uint64)
-    low_bits = np.where(corpus == separator, 0xFFFF, corpus).astype(np.uint16)
-    for lag in range(1, ORDERS + 1):
-        keys <<= 16
-        keys[lag:] |= low_bits[:-lag]
+    low_bits = np.zeros(ORDERS + len(corpus), "<u2")
+    low_bits[ORDERS:] = corpus
+    low_bits[ORDERS:][corpus == separator] = 0xFFFF
+    # The tokens before a position are adjacent, so their bytes are its key, with the latest token in the highest bits.
+    keys: NDArray[np.uint64] = np.ndarray(len(corpus), "<u8", low_bits, strides=low_bits.strides)
     cache_key = f"{ORDERS} {separator} ".encode() + corpus.tobytes()
     if cached := derived_cache.load("phrase-order", cache_key):
         positions = np.frombuffer(cached, np.int32)
