@@ -1,7 +1,7 @@
 """Carries out the commands of `dspark conformance`: chooses the cases, runs them, and writes the reports.
 
 A *case* checks one requirement of the wire protocol between a verifier, which runs the target model, and a drafter. The
-*testee* is the implementation under test, and its *facts* are the model identities that it needs in the handshake.
+testee's *facts* are the model identities that it needs in the handshake.
 
 The cases are in `dspark_proto.conformance`, which needs no torch. This module has the parts that touch files and the
 terminal. `worker` and `verifier` wrap dspark's own drafter and verifier as testees.

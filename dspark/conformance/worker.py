@@ -1,7 +1,7 @@
 """Runs dspark's real worker, the process that hosts a drafter, under the wire protocol's conformance harness.
 
-Its drafters are tiny random models that are generated for the run. A *testee* is the implementation under test.
-*Facts* are what the harness must know for the handshake: the secret, and the model identities (`compatibility`).
+Its drafters are tiny random models that are generated for the run. *Facts* are what the harness must know for the
+handshake: the secret, and the model identities (`compatibility`).
 """
 
 import tempfile

@@ -1,7 +1,7 @@
 """The architecture of a decoder-only model, independent of its file format.
 
 `DecoderConfig` describes a Llama block, and every departure from it that dspark's packed (CPU) and torch engines
-compute. The package `families` fills it from a config.json or a GGUF. A *slot* is one request's part of the KV cache.
+compute. The package `families` fills it from a config.json or a GGUF.
 """
 
 import dataclasses

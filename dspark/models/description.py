@@ -3,9 +3,7 @@
 The scheduler, the prefix cache and the memory planner know a model through this description. An engine provides it
 before any weights are loaded.
 
-*Taps* are the hidden states of some layers, which a pass returns for drafters such as EAGLE and DSpark. A *slot* is one
-request's part of the KV cache, and a *segment* is its new tokens in one pass. To *save* is to offload to host memory.
-`segments.py` has the classes and methods that are named here.
+To *save* is to offload to host memory. `segments.py` has the classes and methods that are named here.
 """
 
 import math

@@ -1,7 +1,6 @@
 """Keeps each request's last tokens for Qwen4's n-gram embeddings, which hash a token together with its predecessors.
 
-A *slot* is one request's part of the KV cache, and a *segment* is its new tokens in a pass. The kept tokens are part
-of the slot's recurrent state: an engine saves and restores `NgramContext.rings[slot]` with it.
+The kept tokens are part of the slot's recurrent state: an engine saves and restores `NgramContext.rings[slot]` with it.
 """
 
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Tracks how far each slot with a recurrent state or a sliding window can be rolled back, for every engine.
 
-A *slot* is one request's part of the KV cache, and a *segment* is the new tokens of a slot in one forward pass.
-
 A recurrent state cannot forget a token. On dspark's engines it therefore lags behind the sequence: it has absorbed only
 the tokens before its position, and the engine keeps the inputs of the later tokens. The next pass replays the inputs
 that its segment does not replace, so a rejected draft never reaches the state.

@@ -1,7 +1,7 @@
 """The format in which every engine offloads KV entries and recurrent states to host memory, for the prefix cache.
 
-A range of positions is [start, count), so `count` is its end. A *slot* is one request's part of the KV cache.
-The bytes may be written to disk and restored by another process, so each function that reads them checks their sizes.
+A range of positions is [start, count), so `count` is its end. The bytes may be written to disk and restored by another
+process, so each function that reads them checks their sizes.
 """
 
 import math

@@ -1,9 +1,9 @@
 """Checks that a worker drew each draft token from the draft distribution that it sent, by repeating the draw.
 
-Rejection sampling is lossless only if that holds. A *row* is the worker's distribution for one position. The worker's
-random numbers are a function of the request's `Keys`, so the server can recompute them. The audit finds what checksums
-cannot, such as a draw from unrounded logits, a row of another position, or a stale reply. It cannot show that the
-worker formed a row before looking at the random number, which remains a matter of trust.
+Rejection sampling is lossless only if that holds. The worker's random numbers are a function of the request's `Keys`,
+so the server can recompute them. The audit finds what checksums cannot, such as a draw from unrounded logits, a row of
+another position, or a stale reply. It cannot show that the worker formed a row before looking at the random number,
+which remains a matter of trust.
 
 Invariants:
 - The audit only recomputes the worker's random numbers (``Domain.PROPOSAL``), and bases no other decision on them.

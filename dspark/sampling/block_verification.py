@@ -5,8 +5,7 @@ This rule weighs whole prefixes instead: a draft that q overrates is offset by a
 committed tokens follow the same distribution.
 
 Probabilities are integers (see ``tickets``). The *tickets* of p sum to N = 2^60, the *counts* of q sum to M = 2^24, and
-K = N / M. A *row* is q at one position, and its *support* is the tokens with a count. A *proposal* is one round's
-drafts, and *depth* is their number.
+K = N / M.
 
 The rule:
 

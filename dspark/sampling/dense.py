@@ -1,8 +1,8 @@
 """Builds, packs and validates draft distributions over the whole vocabulary, as opposed to their top k tokens.
 
-A *row* is the draft distribution q at one position. Its probabilities are integer *counts* that sum to 2**24. A worker
-sends its rows as float32 [depth, width]: a row for each of `depth` drafts, with q(v) = count / 2**24 in column v.
-A dense row is just a ``ProposalRow`` with many entries, so sampling and verification need no special case.
+A row's counts sum to 2**24. A worker sends its rows as float32 [depth, width]: a row for each of `depth` drafts, with
+q(v) = count / 2**24 in column v. A dense row is just a ``ProposalRow`` with many entries, so sampling and verification
+need no special case.
 
 Invariants:
 - Columns from the vocabulary size up to ``width`` are padding. They are written as zero, and refused when they are not.

@@ -1,7 +1,7 @@
 """Computes draft distributions and samples from them in torch, for a whole batch, without leaving the GPU.
 
-A *row* is the draft distribution at one position, as integer *counts* that sum to `MASS` (2**24). A *place* is a column
-index into the logits. The caller provides the random numbers.
+A row's counts sum to `MASS` (2**24). A *place* is a column index into the logits. The caller provides the random
+numbers.
 
 Invariants:
 - For the same logits, the results equal those of the CPU code: ``dyadic.sparse_row``, ``dense.dense_row`` and

@@ -1,8 +1,8 @@
 """The logits processors that depend on the text so far: bias, penalties, banned tokens and the grammar's mask.
 
-A *row* is the target's logits at one position. With speculative decoding, a forward pass gives a request several rows,
-its *verify block*. Row i follows the committed tokens and the drafts x_1 .. x_i, and is edited as if those drafts were
-committed. DRY is the repetition penalty of ``dry``. V is the size of the vocabulary.
+With speculative decoding, a forward pass gives a request several rows, its *verify block*. Row i follows the committed
+tokens and the drafts x_1 .. x_i, and is edited as if those drafts were committed. DRY is the repetition penalty of
+``dry``. V is the size of the vocabulary.
 
 Invariants:
 

@@ -2,7 +2,7 @@
 
 Every random number of a request is a pure function of its seed, its use (`Domain`), the token position and the other
 fields of `Keys`. So the server can repeat a worker's draws. A retry gets the same number, and two different uses never
-share a number. A *round* is one cycle of drafting and verifying.
+share a number.
 
 Invariants:
 

@@ -1,9 +1,8 @@
 """One verification round of one request: accept, correct or take the bonus.
 
-A *worker*, the process that runs the drafter, sends `depth` draft tokens and the distribution q that it drew each from.
+A worker sends `depth` draft tokens and the distribution q that it drew each from.
 Given q and the target's distributions p, this module decides what is committed. The committed tokens follow the
-target's distribution exactly. A *row* is a distribution at one position, and the *anchor* is the last committed token.
-Rows of p hold *tickets* and rows of q hold *counts*, which are probabilities as integers.
+target's distribution exactly. Rows of p hold tickets, and rows of q hold counts.
 
 Invariants:
 

@@ -1,8 +1,5 @@
 """The queueing model of `dspark plan`: the decode throughput of verifiers that share a pool of workers.
 
-A *group* is one verifier with all its ranks, and a *session* is a request that is decoding. The *depth* is
-`num_speculative_tokens`, and *taps* are the target's hidden states that some drafters read.
-
 In each round, a group asks every worker that holds one of its sessions, waits for the slowest, and verifies the drafts.
 A worker drafts everything that has arrived as one batch. What arrives meanwhile waits for the next batch. The model
 describes the steady state. It leaves out prefill, and any overlap of drafting with verification.

@@ -3,9 +3,9 @@
 Training tools disagree on these inputs. A wrong input changes no answer, but fewer drafts are accepted. So start-up
 prints what the drafter gets.
 
-A *tap* is the hidden state of one target layer, which the drafter reads. Some targets have several parallel residual
-streams. Their tap is either the streams' "mean", or the next layer's learned mix of them ("mixed"). The server alone
-decides between these two kinds, since the worker computes the same with either.
+Some targets have several parallel residual streams. Their tap is either the streams' "mean", or the next layer's
+learned mix of them ("mixed"). The server alone decides between these two kinds, since the worker computes the same with
+either.
 """
 
 from collections.abc import Iterator

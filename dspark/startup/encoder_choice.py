@@ -1,8 +1,8 @@
 """Decides whether a target takes images, with which mmproj file, and in which memory its encoder runs.
 
-An *mmproj* is llama.cpp's GGUF with a model's image encoder (its vision tower). If the user has *named* it with
---mmproj, whatever keeps it from working is an error. An encoder that dspark has found is optional: if it cannot be
-used, the server serves only text, and `NoImageEncoder` holds the reason for clients.
+If the user has *named* the encoder with --mmproj, whatever keeps it from working is an error. An encoder that dspark
+has found is optional: if it cannot be used, the server serves only text, and `NoImageEncoder` holds the reason for
+clients.
 """
 
 from collections.abc import Callable

@@ -3,9 +3,9 @@
 `memory_use` says what a single model takes. This module adds up all models on a machine, and applies the safety
 margins. It chooses nothing: `plan` searches among layouts.
 
-A `Footprint` lists the bytes that a model needs, and a *slot* holds one running request. The *RAM tier* is the part of
-the prefix cache outside the KV cache. A *saved state* is a snapshot of a recurrent or sliding-window model, from which
-a cached prefix can resume. A *side request* is a short request between two turns of a chat, such as for its title.
+A `Footprint` lists the bytes that a model needs. The *RAM tier* is the part of the prefix cache outside the KV cache. A
+*saved state* is a snapshot of a recurrent or sliding-window model, from which a cached prefix can resume. A *side
+request* is a short request between two turns of a chat, such as for its title.
 """
 
 import math

@@ -1,8 +1,8 @@
 """Computes how many bytes a model takes on the host and on the GPUs, for a given size of its KV cache.
 
 These are pure functions of a `Footprint`, which lists a model's bytes: for weights, for each cached token
-(`position_bytes`), and for each slot (`slot_bytes`, such as a recurrent state). A *slot* holds one running request.
-The footprint's `Offload` says which layers are on which GPUs. The modules `plan` and `spread` make the choices.
+(`position_bytes`), and for each slot (`slot_bytes`, such as a recurrent state). The footprint's `Offload` says which
+layers are on which GPUs. The modules `plan` and `spread` make the choices.
 """
 
 from collections.abc import Sequence

@@ -1,9 +1,8 @@
 """Finds the drafter for a target, and checks that the target's engine can work with it.
 
-The target's *engine* is the backend that computes it: packed (on CPUs), cuda, torch or llama.cpp. The *depth* is
-the number of draft tokens in a round, and *taps* are the target's hidden states that a drafter reads. A *companion* is
-a drafter's GGUF that is published beside the target's GGUF, and a `GraphSpec` describes any drafter in a GGUF.
-`say` prints a line for the user.
+The target's *engine* is the backend that computes it: packed (on CPUs), cuda, torch or llama.cpp. A *companion* is a
+drafter's GGUF that is published beside the target's GGUF, and a `GraphSpec` describes any drafter in a GGUF. `say`
+prints a line for the user.
 """
 
 from collections.abc import Callable

@@ -4,9 +4,9 @@ The planner is pure arithmetic on footprints. It neither measures a machine nor 
 any machine. It keeps the sizes that the user has given, and chooses the others so that all caches can be full at once
 while a safety margin stays free. Each candidate is a `MemoryLayout`, which knows whether it fits.
 
-A `Footprint` lists the bytes that a model needs. A *slot* holds one running request, and the *KV pool* is the KV cache
-that all slots share. A *saved state* is a snapshot of a recurrent or sliding-window model, from which a cached prefix
-can resume. A *side request* is a short request between two turns of a chat, such as for its title.
+A `Footprint` lists the bytes that a model needs. A *saved state* is a snapshot of a recurrent or sliding-window model,
+from which a cached prefix can resume. A *side request* is a short request between two turns of a chat, such as for its
+title.
 
 1. Try every combination of a context up to 32K tokens, one or two slots, a place for the drafter or none, and a
    micro-batch size. Give each as many GPU layers as fit, offloading MoE experts to the host before whole layers. Take

@@ -6,8 +6,7 @@ The option takes the JSON that vLLM takes, and docs/guides/drafters.md describes
 
 `SpeculativeConfig` is what the user asked for. Its method is either a kind of drafter that runs in a worker, or prompt
 lookup (`ngram` or `suffix`), which the verifier does itself. `ResolvedDrafter` and `PromptLookupSettings` are what the
-engine gets. The *depth* is the number of draft tokens in a round, and *taps* are the target's hidden states that a
-drafter reads.
+engine gets.
 
 Invariant: with `num_speculative_tokens` 0 the target runs alone, and no drafter is read, loaded or validated.
 """

@@ -1,8 +1,8 @@
 """Sizes the caches of a model that is split over several machines, so that no machine runs out of memory.
 
-The *KV pool* is the KV cache that all running requests (slots) share. The *RAM tier* holds the prefixes that were
-offloaded from it. Every machine holds a part of each cached token, so the fullest machine limits both. The engine then
-evicts and preempts before any machine overflows. Like `stage_cuts`, this module is pure arithmetic.
+The *RAM tier* holds the prefixes that were offloaded from the KV pool. Every machine holds a part of each cached token,
+so the fullest machine limits both. The engine then evicts and preempts before any machine overflows. Like `stage_cuts`,
+this module is pure arithmetic.
 
 The context length depends on which machines are present, and not on the order in which they joined. It is never
 shorter than the length that the memory planner (`plan`) announced at start-up.

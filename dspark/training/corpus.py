@@ -1,8 +1,8 @@
 """Generates a drafter's training data, the *corpus*, by letting the target model answer a batch of prompts.
 
-With each answer it stores the target's likeliest tokens, and its *taps*: the hidden states of the few layers that the
-drafter reads. That is all that training needs, so the target is never run again. A corpus is a directory of numbered
-safetensors files (*shards*), and `corpus.json`, which records the progress.
+With each answer it stores the target's likeliest tokens and its taps. That is all that training needs, so the target is
+never run again. A corpus is a directory of numbered safetensors files (*shards*), and `corpus.json`, which records the
+progress.
 
 A *script* is a generator that yields the requests of one conversation. It may ask the target to complete the user's
 message, the *instruction*, before answering it. A script depends only on its number and the seed, so scripts that an

@@ -1,7 +1,7 @@
 """Reads a drafter's training corpus, splits off a held-out part, and builds training batches.
 
-The *corpus* holds the target's answers with its *taps*, the hidden states of the layers that the drafter reads. A
-training example is a *block*: from an *anchor* token and the taps before it, the drafter predicts the next tokens.
+The *corpus* holds the target's answers with its taps. A training example is a block: from an anchor and the taps before
+it, the drafter predicts the next tokens.
 
 The corpus's files (*shards*) are memory-mapped, so a corpus larger than memory trains too. Whole conversations are held
 out, never single blocks or turns, and no answer to a held-out prompt is trained on.

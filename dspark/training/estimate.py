@@ -1,9 +1,8 @@
 """Estimates a training run's time, memory and disk space from the models' shapes and the device's measured rates.
 
-A run has two phases. In *writing*, the target generates answers in batches of `rows`, and its *taps* are stored: the
-hidden states of the layers that the drafter reads. In *training*, the drafter learns from *blocks*, each of which is
-the drafts after one position. The small factors in the memory formulas are bytes per number, times the number of
-tensors of that shape that are alive at once.
+A run has two phases. In *writing*, the target generates answers in batches of `rows`, and its taps are stored. In
+*training*, the drafter learns from *blocks*, each of which is the drafts after one position. The small factors in the
+memory formulas are bytes per number, times the number of tensors of that shape that are alive at once.
 
 The VRAM estimate is tested against the peak on the mock CUDA device. The times have not been compared with a real
 GPU's.

@@ -1,6 +1,6 @@
 """Measures a drafter's acceptance rate on held-out answers under teacher forcing, on the same positions at every call.
 
-A *block* is the drafts that follow one *anchor* token. The result has these keys:
+The result has these keys:
 
 - `accept_t1[j]`: the mean acceptance of a block's draft j, given that all earlier drafts were accepted, on answers that
   were sampled at a temperature above 0.

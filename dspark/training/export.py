@@ -1,8 +1,7 @@
 """Writes a trained drafter as a checkpoint folder: config.json, model.safetensors (bf16), and a model card.
 
 An embedding that is the target's is not written. If the drafter has a reduced vocabulary, the tensor `d2t` maps it to
-the target's: target id = draft id + d2t[draft id]. *Phrases* are an optional n-gram index of the target's answers,
-which corrects the drafter's logits.
+the target's: target id = draft id + d2t[draft id].
 """
 
 import json

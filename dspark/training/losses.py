@@ -1,7 +1,7 @@
 """Computes the training loss of a DSpark drafter, which aims at the acceptance rate of its drafts.
 
 A *block* is the drafts after one position, and a *row* is one of those drafts. p is the target's distribution and q the
-drafter's. The drafter's *confidence* is its own estimate of the acceptance. CE and BCE are cross-entropies.
+drafter's. CE and BCE are cross-entropies.
 
     acceptance = sum_v min(p_target, q_draft)
     LK         = l * KL(p || q) + (1 - l) * (1 - acceptance),    l = exp(-3 * the batch's mean acceptance in this row)

@@ -1,7 +1,6 @@
 """Writes a trained drafter's model card: its target, its training data, its acceptance, and the command that made it.
 
-*Phrases* are an optional n-gram index of the target's answers, which ships in the checkpoint and corrects the drafter's
-logits. The training log has the keys that `evaluation` describes, where `t0` is greedy and `t1` sampled.
+The training log has the keys that `evaluation` describes, where `t0` is greedy and `t1` sampled.
 """
 
 import shlex

@@ -1,9 +1,9 @@
 """Runs `dspark train`, which trains a drafter for a target model, and resumes where it was interrupted.
 
 A run has one or more *rounds* of two phases. In *writing*, the target answers prompts, which extends the *corpus*. The
-corpus also stores *taps*, the hidden states of the target's layers that the drafter reads. In *training*, the drafter
-learns from *blocks*, each of which is the drafts after one position. At the end it may get *phrases*, an n-gram index
-of the answers that corrects its logits. A *shipped* drafter comes with dspark.
+corpus also stores taps. In *training*, the drafter learns from *blocks*, each of which is the drafts after one
+position. At the end it may get *phrases*, an n-gram index of the answers that corrects its logits. A *shipped* drafter
+comes with dspark.
 
 The run directory holds `corpus/`, `training/` (optimiser state), `checkpoint/`, `curve.csv` and `report.html`.
 """

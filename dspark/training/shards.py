@@ -1,7 +1,7 @@
 """Writes and reads *shards*, the safetensors files of a drafter's training corpus.
 
-A shard holds conversations with the target's likeliest tokens at each position of an answer, and with its *taps*: the
-hidden states of the layers that the drafter reads, side by side.
+A shard holds conversations with the target's likeliest tokens at each position of an answer, and with its taps, side by
+side.
 
 Taps are int8 with a scale for each 32 values, so that the few huge features of a residual stream spoil no others.
 Positions that conversations of a shard share, such as the system prompt and earlier turns, are stored once.

@@ -1,8 +1,8 @@
 """Trains a DSpark drafter on stored target outputs, with teacher forcing and AdamW, and saves and resumes the run.
 
-The *corpus* holds the target's answers and its *taps*, the hidden states of the layers that the drafter reads. A
-training example is a *block*: the drafts, or *rows*, that follow one *anchor* token. The gradients of the matrices are
-preconditioned by the statistics of their inputs (see `whitening`).
+The *corpus* holds the target's answers and its taps. A training example is a *block*: the drafts, or *rows*, that
+follow one *anchor* token. The gradients of the matrices are preconditioned by the statistics of their inputs (see
+`whitening`).
 
 The LM head and the embedding are frozen. `first_weights` says what a new drafter starts from.
 The learning rate is constant until the last fifth of the steps, so a run can be made longer. What is evaluated and

@@ -1,9 +1,9 @@
 """Transfers a trained drafter to another target with the same tokenizer, such as the next size of a family.
 
 Most of what a drafter learns is the language, and that carries over. It keeps its width, its layers, and the old
-target's embedding and head. Only its input projection `fc` is new, which maps the target's *taps* (the hidden states of
-a few layers) to the drafter's *context rows*. The old target reads the new target's conversations, and least squares
-finds the `fc` that turns the new taps into the old context rows. Training continues from there.
+target's embedding and head. Only its input projection `fc` is new, which maps the target's taps to the drafter's
+*context rows*. The old target reads the new target's conversations, and least squares finds the `fc` that turns the new
+taps into the old context rows. Training continues from there.
 """
 
 from collections.abc import Iterable, Iterator, Sequence

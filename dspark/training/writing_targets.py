@@ -1,7 +1,7 @@
 """Runs the target model to generate a drafter's training corpus: it prefills one KV cache slot, or decodes all slots.
 
-The two classes have the same interface, one on dspark's compiled CPU engine and one on torch.
-Besides logits, they return *taps*: the hidden states of the layers that the drafter reads.
+The two classes have the same interface, one on dspark's compiled CPU engine and one on torch. Besides logits, they
+return taps.
 """
 
 from collections.abc import Sequence

@@ -1,8 +1,7 @@
 """The state that the parts of one verifier's or drafter's connection share (SPEC.md 3 and 12).
 
-The *terms* are the limits that the handshake has negotiated, and an *epoch* is a random number that identifies a
-process. The life-cycle state moves only along its table in ``states``. Every dropped frame is counted under its error
-code.
+The *terms* are the limits that the handshake has negotiated. The life-cycle state moves only along its table in
+``states``. Every dropped frame is counted under its error code.
 """
 
 from .errors import LocalProtocolError, RemoteProtocolError

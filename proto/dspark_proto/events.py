@@ -1,8 +1,6 @@
 """The events that a verifier's and a drafter's connection return to their callers, as frozen values.
 
-A *session* is one request, and holds a *slot* on the drafter (the *worker*). A slot's *generation* rises whenever its
-state is discarded. In a *round*, the verifier asks for a *proposal* of ``depth`` drafts after the *anchor*, its last
-committed token. *Taps* are the target's hidden states. SPEC.md 1 defines the other terms.
+In a round, the verifier asks for a *proposal* of ``depth`` drafts after the anchor. SPEC.md 1 defines the other terms.
 
 The views in ``ContextArrived`` and ``StepArrived`` point into the received frame, and live as long as it does. The
 views in ``ProposalReady`` point into a reply buffer (*staging*), and live until its lease is released.

@@ -2,8 +2,8 @@
 
 HELLO has the *compatibility* fields, which identify the models and must be equal on both sides. They travel as one byte
 string with its SHA-256. A drafter compares the hashes, and decodes the fields only to name the first difference. HELLO
-also has *capacities*, which are limits of which both sides take the minimum. An *epoch* is a random number that
-identifies a process. No field is silently upgraded or downgraded, and every deadline is bounded.
+also has *capacities*, which are limits of which both sides take the minimum. No field is silently upgraded or
+downgraded, and every deadline is bounded.
 """
 
 from dataclasses import dataclass

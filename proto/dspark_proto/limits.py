@@ -3,9 +3,8 @@
 A negotiated value may be smaller than its limit, but never larger. A test holds the values equal to the ``[limits]``
 table of ``proto/registry.toml``.
 
-A frame is a *prefix* (header), a *control* (fields) and *bodies* (arrays). *Depth* is the number of drafts in a round,
-a *row* is one draft's distribution, and *support* is its number of entries. *Taps* are the target's hidden states,
-which CONTEXT messages carry with one row per position, within a flow-control *credit*.
+A frame is a *prefix* (header), a *control* (fields) and *bodies* (arrays). CONTEXT messages carry the taps of each
+position, within a flow-control *credit*.
 """
 
 from typing import Final

@@ -1,9 +1,7 @@
 """The wire protocol's messages after the handshake, each a frozen record with its layout (SPEC.md 7 and 8).
 
-A *session* is one request, and holds a *slot* on the drafter. A slot's *generation* rises whenever its state is
-discarded. In a *round*, a STEP asks for ``depth`` drafts after the *anchor*, the last committed token. ROW and
-COMPLETION answer it. *Taps* are the target's hidden states, a *digest* is a running hash of the committed tokens, and
-an *epoch* identifies a process.
+In a round, a STEP asks for ``depth`` drafts after the anchor. ROW and COMPLETION answer it. A *digest* is a running
+hash of the committed tokens.
 
 A message's *key* (slot, generation, round) is in the frame's header, the *prefix*. Only STEP items repeat it. Drafted
 values travel only in fixed-size *bodies*, so a reply's length never depends on what was drafted.

@@ -3,9 +3,6 @@
 The verifier's HELLO offers *compatibility* fields, which identify the models and must equal the drafter's, and
 *capacities*, of which both sides take the minimum. The result is the connection's *terms*. A verifier accepts only the
 version that it asked for, no term above its offer, and no size that differs from its own calculation.
-
-*Taps* are the target's hidden states. A *row* is one draft's distribution, *support* is its number of entries, and a
-*lane* is an acceptance rule.
 """
 
 from copy import replace

@@ -1,8 +1,8 @@
 """Tracks the state of a slot, and holds the rules that a verifier and a drafter both apply to it (SPEC.md 7, 11).
 
-A *slot* holds one request (*session*) on the drafter. Its *generation* rises whenever its state is discarded, and never
-falls. In each *round*, a STEP item brings the target's hidden states (*taps*) up to the *anchor*, the last committed
-token, and may *commit* the previous round. A round's number is used once per generation, and the context has no gaps.
+A slot's generation rises whenever its state is discarded, and never falls. In each round, a STEP item brings taps up to
+the anchor, and may *commit* the previous round. A round's number is used once per generation, and the context has no
+gaps.
 
 The verifier reports a broken rule as its caller's mistake, and the drafter as the peer's fault.
 """

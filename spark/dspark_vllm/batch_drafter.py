@@ -1,7 +1,6 @@
 """Mirrors vLLM's running requests on dspark's remote draft workers, and gets their drafts. It runs on rank 0's host.
 
-*Taps* are the target's hidden states that a drafter reads, and the *tap memory* caches them on the host. A *lease* is a
-request's slot and context on a worker. A request without drafts gets *fillers*, dummy drafts that vLLM verifies too.
+The *tap memory* caches taps on the host. A request without drafts gets fillers, which vLLM verifies too.
 
 vLLM calls from one thread, and only while it has work. Another thread keeps the links alive meanwhile, and a lock makes
 them take turns. An exception for one request ends that request's drafting and nothing else.

@@ -1,7 +1,6 @@
 """Registers the plugin's speculative methods with vLLM's configuration. Every process of a server imports it.
 
-`dspark_remote` gets drafts from dspark's workers, and `dspark_record` records vLLM's own drafter for comparison. *Taps*
-are the target's hidden states that a drafter reads, which vLLM calls auxiliary hidden states.
+`dspark_remote` gets drafts from dspark's workers, and `dspark_record` records vLLM's own drafter for comparison.
 
 Pipeline parallelism needs asynchronous scheduling. Without it, vLLM would schedule drafts before the token that they
 follow, and hang.

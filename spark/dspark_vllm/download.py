@@ -1,7 +1,7 @@
 """Copies the results of a vLLM step to the host, from where they are sent to dspark's draft workers.
 
-The results are the sampled tokens and the *taps*, which are the target's hidden states that a drafter reads. A *row* is
-one token of the batch. Starting a copy does not wait for the device.
+The results are the sampled tokens and the taps. A *row* is one token of the batch. Starting a copy does not wait for
+the device.
 """
 
 from collections.abc import Sequence

@@ -1,8 +1,8 @@
 """Rewrites the prompt of a vLLM request with images for its drafter, which gets neither pixels nor embeddings.
 
-All images have the same placeholder tokens. A drafter that reads *taps*, the target's hidden states, gets placeholders
-and a cache *salt* that depend on each image's content, so that no cache confuses two images. A drafter that reads only
-tokens gets the text without the placeholders. Audio and video are treated as images.
+All images have the same placeholder tokens. A drafter that reads taps gets placeholders and a cache *salt* that depend
+on each image's content, so that no cache confuses two images. A drafter that reads only tokens gets the text without
+the placeholders. Audio and video are treated as images.
 """
 
 import hashlib

@@ -1,11 +1,11 @@
 """Decides up to which batch size vLLM gets drafts from dspark's workers, which have `worker_slots` slots in all.
 
-A request without drafts gets *fillers*, dummy drafts that cost as much to verify. Only vLLM's scheduler can turn drafts
-off, and only for a whole batch. So it is told to do that for every batch that the workers have no room for.
+A request without drafts gets fillers, which cost as much to verify. Only vLLM's scheduler can turn drafts off, and only
+for a whole batch. So it is told to do that for every batch that the workers have no room for.
 
-In a batch of up to twice `worker_slots`, the workers still get each step's hidden states (*taps*), one step late, while
-the GPU computes. In a larger batch the plugin *pauses*: it copies no taps and waits for nothing. It resumes only when
-the batch has shrunk to 1.5 times `worker_slots`, and a drafter that reads taps then begins each context anew.
+In a batch of up to twice `worker_slots`, the workers still get each step's taps, one step late, while the GPU computes.
+In a larger batch the plugin *pauses*: it copies no taps and waits for nothing. It resumes only when the batch has
+shrunk to 1.5 times `worker_slots`, and a drafter that reads taps then begins each context anew.
 """
 
 import logging

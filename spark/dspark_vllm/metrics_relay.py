@@ -55,7 +55,7 @@ _DRAFTING_PREFIXES = (
 class DraftingSeries(Collector):
     """The series of one engine, with the label `engine` like vLLM's.
 
-    `contexts` is the host's cache of *taps*, the target's hidden states, or None if the drafter reads none.
+    `contexts` is the host's cache of taps, or None if the drafter reads none.
     """
 
     def __init__(self, metrics: ServerMetrics, contexts: KeptContexts | None, engine: int) -> None:

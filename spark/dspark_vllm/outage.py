@@ -1,6 +1,6 @@
 """Makes vLLM's scheduler ask for no drafts during an *outage*, which is while none of dspark's workers is up.
 
-Otherwise vLLM would waste time verifying *fillers*, the dummy drafts that stand in for missing ones.
+Otherwise vLLM would waste time verifying fillers.
 
 The scheduler runs in another process than the speculator, and vLLM has no channel back to it. So the speculator keeps a
 flag file in the server's private directory for as long as the outage lasts. A speculative method cannot name its own

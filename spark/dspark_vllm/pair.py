@@ -1,7 +1,7 @@
 """Resolves vLLM's speculative configuration to the target and the drafter, as dspark's draft workers know them.
 
-The plugin loads no weights of either model: the target's *outline* is its configuration and identity. *Taps* are the
-target's hidden states that the drafter reads. FINAL_NORM stands for the tap after the final norm.
+The plugin loads no weights of either model: the target's *outline* is its configuration and identity. FINAL_NORM stands
+for the tap after the final norm.
 """
 
 from collections.abc import Callable, Sequence

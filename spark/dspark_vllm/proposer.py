@@ -1,7 +1,7 @@
 """Turns the drafts of dspark's remote workers into the tensors that vLLM expects from a speculator, on every rank.
 
-Rank 0 copies the step's tokens and *taps* (the hidden states that the drafter reads) to the host, gets the drafts, and
-broadcasts them. It reaches the broadcast whatever fails, because the other ranks wait there.
+Rank 0 copies the step's tokens and taps to the host, gets the drafts, and broadcasts them. It reaches the broadcast
+whatever fails, because the other ranks wait there.
 
 A missing draft is replaced by a *filler*: token 0, with a draft distribution q that is certain of it. vLLM verifies it
 like any draft, so the output distribution is unchanged.

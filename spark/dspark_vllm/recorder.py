@@ -1,8 +1,7 @@
 """Records the inputs and drafts of vLLM's own drafter, so that `dspark check --replay` can compare a worker with it.
 
-The inputs are tokens and *taps*, the target's hidden states. A *round* is a step in which a request gets drafts after
-its *anchor*, the last sampled token. `recording` defines the file. The recorder waits for the device in every step, and
-does nothing once the file is full.
+The inputs are tokens and taps. A *round* is a step in which a request gets drafts after its anchor. `recording` defines
+the file. The recorder waits for the device in every step, and does nothing once the file is full.
 """
 
 import logging

@@ -1,8 +1,8 @@
 """Reads and writes a recording of vLLM's own drafter, for `dspark check --replay`. The file holds users' text.
 
 After `MAGIC` come records, each with its length and CRC-32. The first is `RecordingHeader` as JSON. Every other record
-is one request's step: the five numbers of `_STEP`, the tokens and drafts as int32, and the *taps* (the target's hidden
-states) in bf16. Everything is little-endian. The *anchor* is the last sampled token, which the drafts follow.
+is one request's step: the five numbers of `_STEP`, the tokens and drafts as int32, and the taps in bf16. Everything is
+little-endian.
 """
 
 import json

@@ -1,6 +1,5 @@
 """The plugin's state for each vLLM request, and the results of a vLLM step that update it.
 
-*Taps* are the target's hidden states that a drafter reads. A *lease* is a request's slot and context on a draft worker.
 A *lane* is an acceptance rule: RATIO is rejection sampling against the draft distribution q, MATCH verifies drafts
 without q, and GREEDY is for temperature 0.
 """

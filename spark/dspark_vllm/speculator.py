@@ -1,8 +1,7 @@
 """Implements vLLM's speculator interface with drafts from dspark's remote workers (the method `dspark_remote`).
 
 Each rank of the last pipeline stage has a speculator, and only the first rank talks to the workers. It sends them the
-committed tokens and the *taps*, which are the target's hidden states, and keeps those on the host in a `TapStore`.
-`Proposer` does the work of each step.
+committed tokens and the taps, and keeps those on the host in a `TapStore`. `Proposer` does the work of each step.
 """
 
 import logging

@@ -1,4 +1,4 @@
-"""Decides which *taps* (the target's hidden states for a drafter) the plugin copies to the host, and sizes the store.
+"""Decides which taps the plugin copies to the host, and sizes the store.
 
 Some drafters read only the last positions of a context, its *tail*. Where host and GPU share their memory, as on a DGX
 Spark, every byte here is taken from vLLM's KV cache.

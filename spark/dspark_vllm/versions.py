@@ -57,7 +57,7 @@ def warn_of_lossy_sampler(method: str) -> None:
 
 
 def check_taps(fast_prefill: bool) -> None:
-    """Refuse `--kv-sharing-fast-prefill` for a drafter that reads the target's hidden states (*taps*).
+    """Refuse `--kv-sharing-fast-prefill` for a drafter that reads taps.
 
     vLLM makes this check only for its own drafters.
     """

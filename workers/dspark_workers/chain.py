@@ -1,12 +1,11 @@
 """Samples a round's draft tokens one after the other, each from the distribution that is sent to the verifier.
 
-A *chain* is one request's last committed token (the *anchor*) and the drafts after it. A *row* is a draft's
-distribution, in integer *counts* that add up to 2^24. Its random number is derived from the request's `Keys`, so the
-verifier can repeat the draw. Only rejection sampling (the `ratio` mode) needs the rows. The other modes get a one-hot
-row of the drafted token, which is valid whatever distribution the token came from.
+A *chain* is one request's anchor and the drafts after it. Its random number is derived from the request's `Keys`, so
+the verifier can repeat the draw. Only rejection sampling (the `ratio` mode) needs the rows. The other modes get a
+one-hot row of the drafted token, which is valid whatever distribution the token came from.
 
-A draft's *confidence* is the estimated probability that it is accepted. It is fixed before the draw, as is whether the
-chain ends there, because the verifier may stop a round based on it (`dspark.sampling.stopping_rules`).
+A draft's confidence is fixed before the draw, as is whether the chain ends there, because the verifier may stop a round
+based on it (`dspark.sampling.stopping_rules`).
 
 In `ratio` mode a late reply is not verified, so the reply's latency must not depend on its draws. All forward passes of
 a round are therefore fixed before its first draw. Until then a chain takes the tokens that the drafter is sure of

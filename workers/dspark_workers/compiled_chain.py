@@ -1,7 +1,7 @@
 """Samples all draft tokens of a request in one call of `native/chain.c`, with the same results as `ChainSampler`.
 
 It serves drafters on the CPU whose logits the C code can compute (`CompiledDrafter`). A *chain* is a request's last
-committed token and the drafts after it. A *row* is the distribution that one draft is sampled from.
+committed token and the drafts after it.
 """
 
 from collections.abc import Sequence

@@ -5,8 +5,8 @@ follows each request's likeliest continuation (its *path*), and uploads a table 
 it. The GPU applies the tables for as long as the sampled tokens stay on the path.
 
 The rule is that of `native/answers.c`: a candidate's probability p becomes p * (1 + boost) + mass. A candidate outside
-the draft vocabulary is left out. A draft's *confidence* is the estimated probability that it is accepted. A *forced*
-token is one that the drafter has named itself, without logits, and is not changed.
+the draft vocabulary is left out. A *forced* token is one that the drafter has named itself, without logits, and is not
+changed.
 """
 
 import math

@@ -3,8 +3,7 @@
 A step reads one *record* for each request, and writes one *result* for each request and draft. Both lie at fixed
 addresses, so a CUDA graph can capture it. `device_chain` fills the records, and reads the results.
 
-A draft's *confidence* is the estimated chance that it is accepted. A *forced* token is one that the drafter has named
-itself, without logits.
+A *forced* token is one that the drafter has named itself, without logits.
 """
 
 from collections.abc import Callable

@@ -1,7 +1,7 @@
 """Serves a draft worker's /health, /ready, /metrics and /version, from threads beside the drafting loop.
 
 The threads read the worker's counters on request, so they add no work to the drafting loop. A *step* is a verifier's
-request for drafts, and an *epoch* is a process's random id.
+request for drafts.
 """
 
 import json

@@ -1,8 +1,8 @@
 """Runs a draft worker's background work in short slices, between the verifier's requests for drafts (STEPs).
 
 Prefilling prompts comes first. Then the worker *works ahead*: while the target verifies a round, it prepares the next
-round for the likely results, which are its *guesses* (see `dspark_workers.ahead`). A *lease* is one request on the
-worker, and a *miss* is a result that was not guessed.
+round for the likely results, which are its *guesses* (see `dspark_workers.ahead`). A *miss* is a result that was not
+guessed.
 """
 
 import math

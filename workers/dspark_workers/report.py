@@ -1,7 +1,7 @@
 """Counts a draft worker's work, and logs the verifiers (the servers that it drafts for) as they come and go.
 
-A verifier connects with a HELLO, and then asks for drafts with *steps*. A *lease* is one of its requests on the worker.
-A *probe* is a connection of `dspark check`, which is logged only at debug level.
+A verifier connects with a HELLO, and then asks for drafts with *steps*. A *probe* is a connection of `dspark check`,
+which is logged only at debug level.
 """
 
 import logging

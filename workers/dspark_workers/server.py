@@ -1,7 +1,6 @@
 """The draft worker's process (`dspark worker`): loads the drafter, listens for verifiers, and runs the drafting loop.
 
-A *lease* is one request of a verifier on this worker. A drafter's *kind* is the module that loads it, and its *spec* is
-what its config says. The target's *outline* is a stub of the target: its sizes, digests, embedding and LM head.
+A drafter's *kind* is the module that loads it, and its *spec* is what its config says.
 
 SIGTERM *drains* the worker: verifiers are told, and running steps are answered. A second SIGTERM ends it at once. The
 loop sleeps in the socket, so an idle worker costs nothing.

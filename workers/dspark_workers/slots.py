@@ -1,7 +1,7 @@
 """Tracks the context in each of the drafter's slots, and the sliding window of it that the drafter reads.
 
-A *slot* holds one request. *Taps* are the target's hidden states, one row per position. A text's first few positions
-(`window.opening`) stay in every window, as attention sinks. A *digest* is a hash of the tokens before a context.
+A text's first few positions (`window.opening`) stay in every window, as attention sinks. A *digest* is a hash of the
+tokens before a context.
 
 State is keyed by slot, never by batch row, and is cleared by `open`. The protocol has already dropped stale frames.
 

@@ -1,8 +1,8 @@
 """Implements `dspark launch`, `apply` and `restart` for clusters, and `status`, `logs` and `stop` also for servers.
 
 A *cluster* is the set of processes that a cluster file describes, on one or more hosts. Its *launcher* starts and
-restarts them. A *group* has the replicas of a verifier, and a *pool* the replicas of a worker. A *role* is one process
-of a replica. A *server* is a plain `dspark serve`. `which` is the user's name for a server or a cluster.
+restarts them. A *role* is one process of a replica. A *server* is a plain `dspark serve`. `which` is the user's name
+for a server or a cluster.
 """
 
 import json

@@ -1,8 +1,8 @@
 """Implements `dspark join`, with which a machine works for a server elsewhere, and `dspark pairings`.
 
 Two machines are *paired* once they have exchanged keys, by means of a short code that `dspark serve --invite` prints.
-The server is the *host*. The joining machine runs the host's drafter. It can also *lend* its memory as a llama.cpp RPC
-server (`--lend`), or compute a part of the model as a rank or pipeline stage (`--compute`).
+The joining machine runs the host's drafter. It can also *lend* its memory as a llama.cpp RPC server (`--lend`), or
+compute a part of the model as a rank or pipeline stage (`--compute`).
 """
 
 import json

@@ -1,7 +1,6 @@
 """Implements `dspark plan`, which estimates the throughput of servers whose drafts come from other machines.
 
-The *pool* is all workers. The *depth* is the number of draft tokens in a round. *Taps* are the target's hidden states
-that a drafter reads. `dspark.startup.capacity` has the queueing model.
+`dspark.startup.capacity` has the queueing model.
 """
 
 import json

@@ -2,7 +2,7 @@
 
 `spark` runs only the verifier, `worker` only the worker, and `serve` both. `binding.command` turns each field of a
 dataclass parameter into an option, except the fields in `without`. A process's `place` is its rank under tensor or
-pipeline parallelism. *Lenders* are machines that hold some of the target's layers as llama.cpp RPC servers.
+pipeline parallelism.
 """
 
 import json

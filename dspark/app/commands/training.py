@@ -1,7 +1,7 @@
 """Implements `dspark train`, which trains a DSpark drafter for a target model, and `dspark export`.
 
-A DSpark drafter reads the hidden states of some of the target's layers (its *taps*), and proposes a *block* of draft
-tokens in one forward pass. Its training data (the *corpus*) is answers that the target itself writes.
+A DSpark drafter reads the target's taps, and proposes a block of drafts in one forward pass. Its training data (the
+*corpus*) is answers that the target itself writes.
 """
 
 from dataclasses import asdict

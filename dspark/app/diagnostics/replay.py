@@ -1,7 +1,7 @@
 """Implements `dspark check --replay`, which tests that a worker computes a drafter as vLLM does.
 
 The worker gets the inputs that vLLM's own drafter got in a recording, and their greedy drafts are compared. The inputs
-are the tokens, the *taps* (the target's hidden states), and each round's *anchor*, which is the last committed token.
+are the tokens, the taps, and each round's anchor.
 
 This needs no model files: `worker_check` has put the sizes and identities from the handshake into the report's `facts`.
 The replay takes (*leases*) one of the worker's request slots.

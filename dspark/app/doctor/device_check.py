@@ -105,7 +105,7 @@ def _tiny_target(write: Callable[[Path], object] = write_target) -> Iterator[Pat
 
 
 def check_draft_distributions(device: str) -> str:
-    """Check that `device` makes the same *rows* from logits as the CPU, and draws the same tokens from them.
+    """Check that `device` makes the same rows from logits as the CPU, and draws the same tokens from them.
 
     A row is one position's draft distribution, as integer *counts* that sum to `MASS`.
     """

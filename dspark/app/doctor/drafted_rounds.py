@@ -2,7 +2,6 @@
 
 The same seed gives the same inputs on every device, whatever is drafted, so `dspark doctor` can compare two devices.
 The inputs are tokens, *taps* (random stand-ins for the target's hidden states), and the `Keys` that seed the sampling.
-A *slot* holds one request, its *anchor* is its last committed token, and the *depth* is the number of draft tokens.
 A `DraftPolicy` has a temperature, the number of entries in a draft distribution (0 for all), and an acceptance mode.
 """
 

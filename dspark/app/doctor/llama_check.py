@@ -1,8 +1,7 @@
 """Checks llama.cpp's results with a tiny random MoE model in K-quants, for `doctor`, `install` and `bench report`.
 
 The same passes run on two backends: a GPU and the CPU, or llama.cpp's CPU and dspark's own CPU kernels. Their logits
-and *taps*, the hidden states of one layer, must agree. A `Segment(slot, start, tokens)` is one request's part of a
-pass.
+and taps must agree. A `Segment(slot, start, tokens)` is one request's part of a pass.
 """
 
 import tempfile

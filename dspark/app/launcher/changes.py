@@ -1,8 +1,7 @@
 """Compares a running cluster with its file, and plans the changes. Nothing here contacts a host.
 
-A *runner* (`ReplicaRunner`) keeps one replica running. A *group* is a service of model servers (verifiers), and a
-*pool* is a service of draft workers.
-A runner's `layout` holds the cluster file, addresses, ports and GPUs that its replica was started with.
+A *runner* (`ReplicaRunner`) keeps one replica running. A runner's `layout` holds the cluster file, addresses, ports and
+GPUs that its replica was started with.
 
 A running replica is matched by its service and its hosts, and not by its number. So removing a host from the middle of
 a list removes only that host's replica, and merely renames the later replicas.

@@ -1,7 +1,8 @@
 """Reads and validates a cluster file, without touching a host. Every error names the line and the remedy.
 
 The YAML file lists *groups* of model servers, *pools* of draft workers, and optionally a router. A group's *lenders*
-hold offloaded layers of its model. Each of these becomes a `ServiceSpec`, which `cluster` defines.
+hold offloaded layers of its model. Each group, pool, set of lenders and router becomes a `ServiceSpec`, which `cluster`
+defines.
 """
 
 import ipaddress

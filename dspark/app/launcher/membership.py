@@ -1,8 +1,7 @@
 """Brings a running replica into service, and takes it out again without losing a request.
 
-A *group* is a service of model servers (verifiers), and a *pool* is a service of draft workers. A *runner*
-(`ReplicaRunner`) keeps one replica running.
-A group's *workers file* lists the addresses of the workers that it may use.
+A *runner* (`ReplicaRunner`) keeps one replica running. A group's *workers file* lists the addresses of the workers that
+it may use.
 
 A worker gets its work through the groups' workers files, which they reread. A group gets its work from the router. A
 replica is first removed from the workers files or the router, and only then stopped.

@@ -1,9 +1,8 @@
 """Checks all hosts of a cluster concurrently before anything starts, and finds their addresses and ports.
 
 A missing file or a blocked port is thus reported at once, and not after a model has loaded. Each host answers through
-its *agent*, the launcher's process there, with the *facts* that `inspection` prints.
-The result is a table for the user, and a *layout*: the cluster with each host's address and folders (its *site*), and
-each replica's ports. A *group* is a service of model servers (verifiers), and a *pool* is a service of draft workers.
+its *agent*, the launcher's process there, with the *facts* that `inspection` prints. The result is a table for the
+user, and a *layout*: the cluster with each host's address and folders (its *site*), and each replica's ports.
 """
 
 import asyncio
@@ -166,7 +165,7 @@ class Preflight:
         self._require_equal("versions", "dspark", releases, "workers and groups will agree on a wire version", WARN)
 
     def _compare_taps(self, group: ReplicaSpec) -> None:
-        """Check that all drafters of a group read the same layers, since a verifier keeps only one set of *taps*."""
+        """Check that all drafters of a group read the same layers, since a verifier keeps only one set of taps."""
         drafters = self._facts.of_drafters(group).items()
         taps = {name: facts["tap_layers"] for name, facts in drafters if "tap_layers" in facts}
         if len(set(map(tuple, taps.values()))) > 1:

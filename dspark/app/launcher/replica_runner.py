@@ -1,8 +1,7 @@
 """Keeps a replica of a cluster running. When any of its ranks fails, all ranks are restarted.
 
-A *group* is a service of model servers (verifiers), and a *pool* is a service of draft workers. A *role* is one process
-of a replica. The runner starts and probes its roles through `links` to the launcher's agent on each host. A *layout* is
-the cluster file with the addresses, ports and GPUs filled in.
+A *role* is one process of a replica. The runner starts and probes its roles through `links` to the launcher's agent on
+each host. A *layout* is the cluster file with the addresses, ports and GPUs filled in.
 """
 
 import asyncio

@@ -1,8 +1,7 @@
 """Builds the command line and environment of every role, for all launch backends.
 
-A *role* is one process of the cluster, such as a rank of a model server, a draft worker or the router.
-A *group* is a service of model servers (verifiers), and a *pool* is a service of draft workers. A group's *workers
-file* lists the addresses of its workers. A *lender* holds offloaded layers of a group's model.
+A *role* is one process of the cluster, such as a rank of a model server, a draft worker or the router. A group's
+*workers file* lists the addresses of its workers.
 """
 
 import json

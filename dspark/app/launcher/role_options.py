@@ -2,8 +2,6 @@
 
 The keys are the options of `dspark spark`, which runs a model server, and of `dspark worker`, which runs a drafter. The
 commands' parsers check the values, so the file accepts what the command line accepts.
-A *group* is a service of model servers (verifiers), and a *pool* is a service of draft workers. A *lender* holds
-offloaded layers.
 """
 
 import json

@@ -1,8 +1,7 @@
 """Carries out `dspark apply` and `dspark restart` in a running cluster.
 
-A *group* is a service of model servers (verifiers), and a *pool* is a service of draft workers. *Lenders* hold a
-group's offloaded layers. A *runner* (`ReplicaRunner`) keeps one replica running. *Preflight* checks the hosts, and a
-*successor* is a new replica that starts beside the replica that it replaces.
+A *runner* (`ReplicaRunner`) keeps one replica running. *Preflight* checks the hosts, and a *successor* is a new replica
+that starts beside the replica that it replaces.
 
 Invariants:
 
@@ -460,7 +459,7 @@ class SupervisedRollout:
 
 
 def _plan_for_new_drafters(shared: ClusterContext, changes: ClusterChanges, preflight: Preflight) -> None:
-    """Mark a group for replacement if its new drafter reads other hidden states (*taps*) than the group keeps."""
+    """Mark a group for replacement if its new drafter reads other taps than the group keeps."""
     for match in changes.getting_new_drafter:
         taps = match.runner.engine.get("tap_layers")  # None while the group restarts
         names = changes.list_new_drafters(match)

@@ -1,8 +1,7 @@
 """Presents a server's paired machines as draft workers to the verifier, which chooses the machine that drafts.
 
-The *host* is the server, and a *guest* is a paired machine that runs `dspark join`. A guest gets a *task*, the
-drafter's files and options, and reports its *phase*, such as "ready". If the verifier does not use a guest's worker,
-its reason (the *verdict*) is sent to that guest, which prints it.
+A guest gets a *task*, the drafter's files and options, and reports its *phase*, such as "ready". If the verifier does
+not use a guest's worker, its reason (the *verdict*) is sent to that guest, which prints it.
 """
 
 import logging

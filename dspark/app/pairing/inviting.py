@@ -1,7 +1,7 @@
 """Opens the server's port for paired machines, and prints the invitation for a new machine.
 
-An *invitation* is a one-time code, which the user gives to `dspark join` on the new machine. The pairing protocol calls
-the server the *host*, and that machine a *guest*. The port stays closed unless a machine is paired or invited.
+An *invitation* is a one-time code, which the user gives to `dspark join` on the new machine. The port stays closed
+unless a machine is paired or invited.
 """
 
 from collections.abc import Iterator, Mapping

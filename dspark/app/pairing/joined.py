@@ -1,8 +1,8 @@
 """The main loop of `dspark join`, which stays connected to the host and runs the task that the host sends.
 
-The *host* is the server, this machine is its *guest*, and the *link* is their encrypted connection. A *task* is what
-the host asks a guest to run: model files and worker options. It usually makes this machine a draft worker. With
-`--compute`, the machine may also compute a *part* of the target, as a rank or a pipeline stage.
+The *link* is this machine's encrypted connection to the host. A *task* is what the host asks a guest to run: model
+files and worker options. It usually makes this machine a draft worker. With `--compute`, the machine may also compute a
+*part* of the target, as a rank or a pipeline stage.
 
 The link runs in a separate thread and passes events to the main thread through a queue. The main thread alternates
 between handling these events and advancing the task. Only a different task replaces the running task, so the worker

@@ -1,8 +1,7 @@
 """Tells a server's paired machines which drafter to run, and serves them its files.
 
-The *host* is the server, and a *guest* is a paired machine that runs `dspark join`. A *task* is what the host asks a
-guest to run: model files and worker options. A *piece* is a byte range of such a file, with its SHA-256 digest. The
-*link* is the encrypted connection to a guest.
+A *task* is what the host asks a guest to run: model files and worker options. A *piece* is a byte range of such a file,
+with its SHA-256 digest. The *link* is the encrypted connection to a guest.
 
 Invariants:
 

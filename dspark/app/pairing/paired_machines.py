@@ -1,7 +1,7 @@
 """Connects a server to its paired machines, which can draft, hold layers, or compute a part of the model.
 
-The pairing protocol calls the server the *host*, and each machine a *guest*. A guest that holds layers in a llama.cpp
-RPC server *lends*. A guest that is a tensor-parallel rank or a pipeline stage *computes*.
+A guest that holds layers in a llama.cpp RPC server *lends*. A guest that is a tensor-parallel rank or a pipeline stage
+*computes*.
 
 The commands `dspark serve` and `dspark spark` use this package only through `PairedMachines`, and import it only if a
 machine may connect.

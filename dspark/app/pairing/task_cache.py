@@ -1,7 +1,7 @@
 """The disk cache of model files that `dspark join` downloads, with a folder per task and LRU eviction.
 
-The server (the *host*) sends *tasks*. Each lists the files for one job: a drafter, or a *part* of the target that this
-machine computes as a rank or pipeline stage. Files are downloaded in byte ranges, called *pieces*.
+The host sends *tasks*. Each lists the files for one job: a drafter, or a *part* of the target that this machine
+computes as a rank or pipeline stage. Files are downloaded in byte ranges, called *pieces*.
 
 The files are sparse. Each has the size of the host's file, with holes where the worker reads nothing, so the usual
 model loaders open it unchanged.

@@ -1,4 +1,4 @@
-"""Lists the model files that a server (the *host*) sends to a paired machine, so that it can run a draft worker.
+"""Lists the model files that a host sends to a paired machine, so that it can run a draft worker.
 
 That list is part of a *task*. It describes each file as *pieces*: byte ranges with a SHA-256 digest.
 

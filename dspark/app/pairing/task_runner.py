@@ -1,6 +1,6 @@
 """Runs a drafting task for `dspark join`: downloads the files, starts a worker on them, and retries after failures.
 
-The *task* comes from the server (the *host*), and lists a drafter's files and the worker's options.
+The *task* comes from the host, and lists a drafter's files and the worker's options.
 
 The runner is a generator and not a thread. It yields its status several times a second, so that the main loop of
 `dspark join` can report progress, handle signals, and cancel the task by closing the generator.

@@ -1,8 +1,8 @@
 """Connects a model's scheduler, which does no I/O, to that model's real replicas, its *fleet*.
 
-The fleet polls each replica for a load *report*, and wakes a request when the scheduler gives it a slot.
-A *ticket* is a request's entry in the scheduler, and a *slot* is the room for one running request in a replica.
-A stream's *journal* is the record of its progress, with which the stream can *move* if its replica is lost.
+The fleet polls each replica for a load *report*, and wakes a request when the scheduler gives it a slot. A *ticket* is
+a request's entry in the scheduler. A stream's *journal* is the record of its progress, with which the stream can *move*
+if its replica is lost.
 """
 
 import asyncio

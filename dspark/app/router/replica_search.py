@@ -1,8 +1,8 @@
 """Sends a request to one replica after another, until a replica answers it or continues its stream.
 
-Each *attempt* queues a *ticket* with the router's scheduler, and waits for a replica with a free request *slot*.
-A stream that has lost its replica *moves*: its request is sent again with its *journal*, which says what the client has
-already got. The `guard` stops a request that keeps crashing replicas.
+Each *attempt* queues a *ticket* with the router's scheduler, and waits for a replica with a free slot. A stream that
+has lost its replica *moves*: its request is sent again with its *journal*, which says what the client has already got.
+The `guard` stops a request that keeps crashing replicas.
 """
 
 import asyncio

@@ -1,8 +1,8 @@
 """The router's HTTP applications: the endpoint for clients, and the port for metrics.
 
 The endpoint checks API keys, hosts and request limits as a single server does. It forwards a request to the replicas of
-the model that it names, that model's *fleet*. A request that runs the model first waits for a replica with free request
-*slots*. Its *ticket* is its entry in the scheduler's queue, and its *journal* lets another replica continue its stream.
+the model that it names, that model's *fleet*. A request that runs the model first waits for a replica with free slots.
+Its *ticket* is its entry in the scheduler's queue, and its *journal* lets another replica continue its stream.
 """
 
 import asyncio

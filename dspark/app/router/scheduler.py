@@ -1,6 +1,6 @@
 """The router's policy: which replica gets a request, and which request waits. It does no I/O.
 
-A *slot* is the room for one running request in a replica. A *moved* stream has lost its replica, and needs another.
+A *moved* stream has lost its replica, and needs another.
 
 - A request waits only for the slots of its own size class, as `dspark_spark.engine.turns` describes.
 - The queue is in the order of priority, then moved streams, then arrival.

@@ -1,8 +1,8 @@
 """Loads the drafter late, and in the server's own process, when `dspark run` starts a server for a single answer.
 
 A drafter usually runs in a worker process, whose start would add 50 % to the start-up's CPU time. Drafts cannot speed
-up the first token, so here the drafter loads only once the answer has begun. The *packed engine* is dspark's own CPU
-backend, and the *link* is the server's connection to a worker.
+up the first token, so here the drafter loads only once the answer has begun. The *link* is the server's connection to a
+worker.
 """
 
 import os

@@ -2,10 +2,9 @@
 
 `dspark.startup.steps` has the steps. Every function here raises UserError for a request that cannot be met.
 
-A target's *engine* is the backend that computes it, and a `ModelPair` is a target with its drafter. *Slots* are vLLM's
-`max_num_seqs`. *Paired machines*, or *guests*, run `dspark join`. They may later compute parts of the target, which
-frees memory here. So a server that expects guests builds its engine for the `largest` cache sizes, and limits it to the
-smaller `planned` sizes until they join.
+A target's *engine* is the backend that computes it, and a `ModelPair` is a target with its drafter. Paired machines may
+later compute parts of the target, which frees memory here. So a server that expects guests builds its engine for the
+`largest` cache sizes, and limits it to the smaller `planned` sizes until they join.
 """
 
 from copy import replace

@@ -2,7 +2,7 @@
 
 These callers usually give every size themselves, so that their results do not depend on the machine's free memory.
 
-*Spark* is the verifier's name in code. A `ModelPair` is a target with its drafter, and `AUTO` leaves a size to dspark.
+A `ModelPair` is a target with its drafter, and `AUTO` leaves a size to dspark.
 """
 
 from collections.abc import Callable

@@ -1,7 +1,7 @@
-"""Configures, loads and serves the *verifier*: the server process that holds the target model and verifies drafts.
+"""Configures, loads and serves the verifier.
 
-In code it is also called *Spark*. There are two kinds of engine: `spark.engine` schedules the requests, and
-`pair.engine` is the backend that computes the model, such as the *packed* engine, dspark's CPU kernels.
+There are two kinds of engine: `spark.engine` schedules the requests, and `pair.engine` is the backend that computes the
+model, such as the *packed* engine, dspark's CPU kernels.
 """
 
 import math

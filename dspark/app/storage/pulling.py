@@ -1,7 +1,7 @@
 """Implements `dspark pull`: runs the steps of start-up as far as the download, so that `serve` needs no network.
 
 A model is *located* by its name, *described* from its headers, and given its default drafter, as `dspark.startup.steps`
-explains. Its *mmproj* is llama.cpp's GGUF with its image encoder.
+explains.
 """
 
 import sys

@@ -1,7 +1,6 @@
 """The memory that a model needs. Every engine and drafter states a `Footprint`, which is the memory planner's input.
 
-To *offload* a layer is to put it on a GPU, as llama.cpp's `--n-gpu-layers` does. A *slot* is one request's part of the
-KV cache.
+To *offload* a layer is to put it on a GPU, as llama.cpp's `--n-gpu-layers` does.
 """
 
 from collections.abc import Sequence

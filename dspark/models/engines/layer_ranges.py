@@ -1,7 +1,7 @@
 """Cuts a decoder into pipeline stages, each a range of consecutive layers, and estimates what each layer costs.
 
 A pipeline stage is itself a decoder, whose layers count from 0. The last stage also has everything outside the layers:
-the embedding, the final norm and the LM head. *Taps* are the layer outputs that a drafter reads.
+the embedding, the final norm and the LM head.
 """
 
 import math

@@ -1,6 +1,6 @@
 """Counts the used cells of a KV cache in which requests share the memory of common prefixes, as in llama.cpp.
 
-A *cell* is the KV entry of one position, and a *slot* is one request's part of the KV cache.
+A *cell* is the KV entry of one position.
 
 Only prefixes are shared, so the slots form a tree. Its edges are *runs* of cells, which one slot has computed and then
 offered to others. A slot holds the beginnings of some runs, one after the other, and all its later cells are its own.

@@ -1,7 +1,6 @@
 """Declares the options for connections to other machines. `binding` turns each field into a flag.
 
-The *wire* is the protocol between verifier and worker. A *paired machine* has exchanged keys with the server, and runs
-`dspark join`. It drafts, and may also compute a part of the model, or *lend* its memory as a llama.cpp RPC server.
+A paired machine drafts, and may also compute a part of the model, or *lend* its memory as a llama.cpp RPC server.
 """
 
 from dataclasses import dataclass

@@ -1,7 +1,7 @@
 """Declares the options that choose the model, and the hardware and memory that it may use.
 
-`binding` turns each field into a flag and a --config key. `AUTO` is a value that the user leaves to dspark.
-A *slot* holds one running request, so --slots is vLLM's --max-num-seqs.
+`binding` turns each field into a flag and a --config key. `AUTO` is a value that the user leaves to dspark. --slots is
+vLLM's --max-num-seqs.
 """
 
 from dataclasses import dataclass, field

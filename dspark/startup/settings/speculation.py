@@ -1,7 +1,4 @@
-"""Declares the options of speculative decoding. `binding` turns each field into a flag and a --config key.
-
-A *round* drafts and verifies once, and its *depth* is its number of draft tokens.
-"""
+"""Declares the options of speculative decoding. `binding` turns each field into a flag and a --config key."""
 
 import json
 from dataclasses import dataclass

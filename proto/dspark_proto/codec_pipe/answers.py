@@ -13,11 +13,10 @@ and the fields in the `value` of its answer.
 | state_step | table (verifier, drafter or slot), state, action | state |
 | prove | role (verifier or drafter), secret, binding, both nonces, control of hello and accept: all _hex | proof_hex |
 
-``decode`` and ``encode`` also answer with ``canonical_hex``, the encoded frame. A frame's *control* is its fields, and
-a *row* is one draft's distribution (SPEC.md 4 and 7.5). ``validate_row`` answers NOT_DYADIC, a code that never travels
-on the wire, for a well-formed row that is no valid distribution (see `dyadic`). ``state_step`` answers REFUSED for an
-action that the state does not allow. An unknown operation is ``unsupported``, and a wrong argument is ``BAD_REQUEST``.
-No request ends the process.
+``decode`` and ``encode`` also answer with ``canonical_hex``, the encoded frame. A frame's *control* is its fields
+(SPEC.md 4). ``validate_row`` answers NOT_DYADIC, a code that never travels on the wire, for a well-formed row that is
+no valid distribution (see `dyadic`). ``state_step`` answers REFUSED for an action that the state does not allow. An
+unknown operation is ``unsupported``, and a wrong argument is ``BAD_REQUEST``. No request ends the process.
 """
 
 from collections.abc import Callable

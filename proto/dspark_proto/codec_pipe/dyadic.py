@@ -1,8 +1,8 @@
 """Checks in plain Python that the draft distributions in a reply are valid (REQ-ROW-1, -2 and -7 in SPEC.md).
 
-A *row* is the distribution q of one draft. It is valid (*dyadic*) if each probability is an integer *count* over 2^24,
-and the counts add up to exactly 2^24. The drafted token's count must not be 0. A sparse row has up to `support` entries
-with nonzero counts and strictly ascending token ids, and is padded with zeros. A dense row has a q for every token.
+A row of q is valid (*dyadic*) if each probability is an integer *count* over 2^24, and the counts add up to exactly
+2^24. The drafted token's count must not be 0. A sparse row has up to `support` entries with nonzero counts and strictly
+ascending token ids, and is padded with zeros. A dense row has a q for every token.
 
 Values are compared as integers, never with a tolerance, and nothing is repaired. This is for tools and small replies.
 The serving path has its own vectorised check.

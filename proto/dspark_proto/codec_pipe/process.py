@@ -1,4 +1,4 @@
-"""Runs a codec under test (the *testee*) as a child process, and sends it one request at a time with a deadline.
+"""Runs a codec under test as a child process, and sends it one request at a time with a deadline.
 
 A testee that hangs, floods, dies or sends garbage fails only that request, and is restarted for the next. Memory is
 bounded: only one message and the tail of its stderr are held. `messages` defines the format, and `runner` judges the

@@ -1,4 +1,4 @@
-"""Tests a codec of the wire protocol (the *testee*) against the *golden vectors*, its known inputs and outputs.
+"""Tests a codec of the wire protocol against the *golden vectors*, its known inputs and outputs.
 
 An answer passes only if every expected key has exactly the expected value. Other keys are ignored. An unsupported
 operation is no failure, and neither is a testee that exits with 127. After a few unanswered requests in a row the rest

@@ -1,8 +1,7 @@
 """The conformance harness, which tests any implementation of a drafter, a verifier or a codec against SPEC.md.
 
-A *case* checks one requirement, and the *testee* is the implementation under test. `run` tests one testee, and
-`run_self` tests this package's reference peers on every transport. `run_selftest` tests the harness itself against
-*mutants*, which are peers with planted bugs.
+A *case* checks one requirement. `run` tests one testee, and `run_self` tests this package's reference peers on every
+transport. `run_selftest` tests the harness itself against mutants.
 
 docs/reference/conformance.md shows how to run ``dspark conformance`` on your implementation. Nothing here needs torch.
 """

@@ -1,8 +1,8 @@
-"""Plays the drafter, so that conformance cases can test a verifier (the *testee*). SPEC.md 1 defines the terms.
+"""Plays the drafter, so that conformance cases can test a verifier. SPEC.md 1 defines the terms.
 
-In a *round*, the verifier asks for drafts with a STEP item, and the drafter replies with ROW and COMPLETION messages.
-The verifier's next message for the same slot shows what it did with the reply: it commits the round, asks again without
-a commit, or resets the slot to a new generation.
+In a round, the verifier asks for drafts with a STEP item, and the drafter replies with ROW and COMPLETION messages. The
+verifier's next message for the same slot shows what it did with the reply: it commits the round, asks again without a
+commit, or resets the slot to a new generation.
 
 A case gets a `VerifierHarness`, which is built in layers on the transport (`link`):
 

@@ -3,8 +3,8 @@
 A *guest* runs `dspark join` to offer itself to a *host*, which runs `dspark serve`. They first pair with a short code,
 by SPAKE2, and then keep a link that carries tasks and multiplexed streams to each other's services.
 
-The end under test (the *testee*) runs in this process on a virtual clock. The harness plays the other end. It builds
-its frames and proofs from the text of the spec, and shares only third-party libraries with the testee.
+The end under test runs in this process on a virtual clock. The harness plays the other end. It builds its frames and
+proofs from the text of the spec, and shares only third-party libraries with the testee.
 """
 
 import hmac

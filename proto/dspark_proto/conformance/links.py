@@ -1,4 +1,4 @@
-"""The conformance harness's end of a connection to the *testee*, which is the drafter or verifier under test.
+"""The conformance harness's end of a connection to the testee.
 
 A link carries raw frames over any transport. Whenever the harness waits, a testee in this process gets to run, through
 its `MachineHost`. A virtual clock advances when both sides are idle. A remote testee is polled on the real clock.

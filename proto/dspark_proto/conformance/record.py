@@ -1,7 +1,7 @@
 """Defines a conformance case: a requirement of SPEC.md, a bug that violates it, and a script that detects the bug.
 
-The *testee* is the implementation under test. A script reaches it only through a harness object, so the same case runs
-on every transport. Case ids are never reused.
+A script reaches the testee only through a harness object, so the same case runs on every transport. Case ids are never
+reused.
 """
 
 import re

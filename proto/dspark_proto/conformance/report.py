@@ -1,8 +1,8 @@
 """Turns the results of a conformance run into JSON, JUnit XML, a terminal summary and an exit code.
 
-The JSON has every detail, and `report.schema.json` describes it. `matrix` renders the HTML page. The *testee* is the
-implementation under test. Each result has three verdicts: the testee's *behaviour*, the connection's state afterwards
-(*closure*), and leaked resources (*residue*). A case's *anchor* is the id of its requirement in SPEC.md.
+The JSON has every detail, and `report.schema.json` describes it. `matrix` renders the HTML page. Each result has three
+verdicts: the testee's *behaviour*, the connection's state afterwards (*closure*), and leaked resources (*residue*). A
+case's *anchor* is the id of its requirement in SPEC.md.
 """
 
 from collections import Counter

@@ -1,4 +1,4 @@
-"""Runs conformance cases against a *testee*, which is the drafter, verifier or codec under test.
+"""Runs conformance cases against a testee.
 
 A case's script drives the testee through a harness, such as `DrafterHarness`. Each case gets three verdicts: the
 testee's *behaviour*, the connection's state afterwards (*closure*), and leaked resources (*residue*).

@@ -1,7 +1,7 @@
 """Defines the result of a conformance case, and the exceptions with which a case's script reports it.
 
-The *testee* is the implementation under test. A result has three verdicts: how the testee behaved, the state of the
-connection afterwards, and what the testee leaked. `runner` turns the exceptions into a `CaseResult`.
+A result has three verdicts: how the testee behaved, the state of the connection afterwards, and what the testee leaked.
+`runner` turns the exceptions into a `CaseResult`.
 """
 
 from dataclasses import dataclass

@@ -1,8 +1,8 @@
 """The drafter's end of the wire protocol, without I/O: its *owner*, the worker, moves the frames (SPEC.md 3.2).
 
-``receive`` turns frames into events, and the owner answers those with ``accept``, ``reject``, ``reply`` or ``fail``.
-Each request holds a *slot*. A STEP *item* asks for drafts under a *key*: the slot, its generation, and the round. A key
-is *stale* once the verifier has reset or closed the slot. The package's docstring shows the whole exchange.
+``receive`` turns frames into events, and the owner answers those with ``accept``, ``reject``, ``reply`` or ``fail``. A
+STEP *item* asks for drafts under a *key*: the slot, its generation, and the round. A key is *stale* once the verifier
+has reset or closed the slot. The package's docstring shows the whole exchange.
 
 The owner's misuse raises LocalProtocolError and changes nothing. No fault of the peer makes ``receive`` raise. A new
 HELLO frees every slot. PING, STATS and repeated STEPs are answered without the owner.

@@ -1,8 +1,8 @@
 """The drafter's flow control for CONTEXT messages, and their validation (SPEC.md 7.2).
 
-A CONTEXT has one *row* per position: the target's hidden states (*taps*), its token id, or both. The verifier may send
-a *window* of rows beyond the rows that the worker has consumed. That total is its *credit*, which PONGs announce. A
-*bare* CONTEXT has only token ids, and needs no credit.
+A CONTEXT has one *row* per position: its taps, its token id, or both. The verifier may send a *window* of rows beyond
+the rows that the worker has consumed. That total is its *credit*, which PONGs announce. A *bare* CONTEXT has only token
+ids, and needs no credit.
 
 The rows of a refused CONTEXT count as consumed. The verifier has counted them as sent, so its window would otherwise
 stay smaller for ever.

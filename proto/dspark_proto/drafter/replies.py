@@ -1,7 +1,7 @@
 """Encodes a drafter's replies: ROW frames with the drafts and their distributions, and a COMPLETION (SPEC.md 7.5).
 
 A reply answers one STEP *item*, which is one request's *round* of drafting. It is written into the memory of that
-request's *slot*, and stays there until the next round, so a repeated STEP gets identical bytes. A round is *dead* once
+request's slot, and stays there until the next round, so a repeated STEP gets identical bytes. A round is *dead* once
 the verifier has reset, cancelled or closed its slot, and then gets no frames.
 """
 

@@ -1,9 +1,9 @@
 """Validates a verifier's STEP and COMMIT messages on the drafter (SPEC.md 7.3, 7.4 and 7.7).
 
-A STEP has one *item* per request. An item starts a *round* of drafting after the *anchor*, the last committed token,
-and brings the target's hidden states (*taps*) or the token ids up to there. COMMIT or the next STEP reports the
-accepted drafts. Both carry a *prefix digest*, a running hash of the committed tokens, which is checked wherever the
-drafter knows the tokens. A repeated STEP gets the cached reply, so that a round is never drafted twice.
+A STEP has one *item* per request. An item starts a *round* of drafting after the anchor, and brings taps or the token
+ids up to there. COMMIT or the next STEP reports the accepted drafts. Both carry a *prefix digest*, a running hash of
+the committed tokens, which is checked wherever the drafter knows the tokens. A repeated STEP gets the cached reply, so
+that a round is never drafted twice.
 """
 
 from typing import Final

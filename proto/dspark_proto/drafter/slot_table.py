@@ -1,8 +1,8 @@
 """The drafter's table of slots, which handles OPEN, RESET, CANCEL and CLOSE (SPEC.md 7.1, 7.8 and 11).
 
-A *slot* holds one request (*session*). Each of those messages starts a new *generation* of the slot, which discards its
-state. A frame of an older generation is dropped on its header (*prefix*) alone. If a frame that a slot needs is
-invalid, the verifier gets an ERROR, and the slot is *dormant* until RESET or CLOSE.
+Each of those messages starts a new *generation* of the slot, which discards its state. A frame of an older generation
+is dropped on its header (*prefix*) alone. If a frame that a slot needs is invalid, the verifier gets an ERROR, and the
+slot is *dormant* until RESET or CLOSE.
 """
 
 from collections.abc import Iterator

@@ -1,4 +1,4 @@
-"""The base class, field types and error of the join protocol, by which a machine (*guest*) joins a server (*host*)."""
+"""The base class, field types and error of the join protocol, by which a guest joins a host."""
 
 from typing import Annotated, Final
 

@@ -1,8 +1,8 @@
 """Defines and encodes the messages of the join protocol (SPEC.md 19).
 
-With `dspark join`, another machine (the *guest*) drafts, computes or lends memory for a server (the *host*). KNOCK to
-REFUSE pair the two, and the other messages travel on their link. A frame is one byte for the type, then a msgpack map.
-Only DATA has a fixed header in place of the map, because it carries the drafting traffic.
+With `dspark join`, a guest drafts, computes or lends memory for a host. KNOCK to REFUSE pair the two, and the other
+messages travel on their link. A frame is one byte for the type, then a msgpack map. Only DATA has a fixed header in
+place of the map, because it carries the drafting traffic.
 """
 
 import struct

@@ -1,4 +1,4 @@
-"""Pairs a server (the *host*) and a machine that runs `dspark join` (the *guest*) by a short one-time code.
+"""Pairs a host and a guest by a short one-time code.
 
 The messages KNOCK, OFFER, PROOF and CONFIRM authenticate each side's public CURVE key, with which ZeroMQ then encrypts
 their link. The package spake2 derives a key that both ends share only if they have the same code, and have seen the

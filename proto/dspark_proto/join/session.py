@@ -1,8 +1,8 @@
 """One end of the join protocol's link, without I/O: its greeting, its heartbeat, and multiplexed byte streams.
 
-The link connects a server (the *host*) and a machine that works for it (the *guest*). Each stream leads to a named
-*service* of the other end, and has *credit*, the number of bytes that its sender may still send. Frames are numbered,
-because ZeroMQ's CURVE encryption notices a changed or repeated frame, but not a missing frame.
+The link connects a host and a guest. Each stream leads to a named *service* of the other end, and has *credit*, the
+number of bytes that its sender may still send. Frames are numbered, because ZeroMQ's CURVE encryption notices a changed
+or repeated frame, but not a missing frame.
 
 - A stream has no gaps, and at most `WINDOW_BYTES` of it are received but not yet consumed.
 - Each end has at most `STREAMS_MAX` streams open.

@@ -1,4 +1,4 @@
-"""Defines the TASK, with which a server (the *host*) asks a joined machine (the *guest*) to run a draft worker.
+"""Defines the TASK, with which a host asks a guest to run a draft worker.
 
 A task lists the needed *pieces* of the models' files, which are byte ranges with their digests, and the worker's
 options. To protect the guest it names no path, code or address, allows only known file names, and states every size.

@@ -1,9 +1,7 @@
 """The verifier's end of the wire protocol, without I/O: its *owner*, the engine, moves the frames (SPEC.md 3.1).
 
-Each method returns a frame for the owner to send, and ``receive`` turns the drafter's frames into events. A request
-(*session*) holds a *slot* on the drafter, whose *generation* rises whenever its state is discarded. *Taps* are the
-target's hidden states. Each round's reply goes into a leased block of preallocated memory, the *staging*. The
-package's docstring shows the whole exchange.
+Each method returns a frame for the owner to send, and ``receive`` turns the drafter's frames into events. Each round's
+reply goes into a leased block of the staging. The package's docstring shows the whole exchange.
 
 The owner's misuse raises LocalProtocolError and changes nothing. No fault of the peer makes ``receive`` raise.
 """

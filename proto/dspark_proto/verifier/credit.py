@@ -1,8 +1,8 @@
 """The verifier's flow control for CONTEXT messages, and their encoding (SPEC.md 7.2).
 
-A CONTEXT has one *row* per position: the target's hidden states (*taps*), its token id, or both. *Credit* is the total
-number of rows that the verifier may have sent since ACCEPT, over all slots. The drafter raises it in PONGs. It only
-grows, so a PONG that is lost, late or repeated does no harm. *Bare* rows have only token ids, and need no credit.
+A CONTEXT has one *row* per position: its taps, its token id, or both. *Credit* is the total number of rows that the
+verifier may have sent since ACCEPT, over all slots. The drafter raises it in PONGs. It only grows, so a PONG that is
+lost, late or repeated does no harm. *Bare* rows have only token ids, and need no credit.
 """
 
 from dataclasses import dataclass

@@ -1,7 +1,7 @@
 """Keeps the verifier's reply buffers safe from a transport that receives directly into them (SPEC.md 11).
 
-Each round of drafting *leases* a block of preallocated memory, the *staging*. If the round fails while a transport may
-still write into its block, the block is *quarantined*: it is not leased again until the write has ended.
+Each round of drafting *leases* a block of the staging. If the round fails while a transport may still write into its
+block, the block is *quarantined*: it is not leased again until the write has ended.
 """
 
 from collections.abc import Callable

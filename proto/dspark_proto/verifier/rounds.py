@@ -1,9 +1,9 @@
 """The verifier's side of a *round* of drafting: STEP starts it, and ROW and COMPLETION answer it (SPEC.md 7).
 
-A STEP has one *item* per request, each in its own *slot*. The reply is assembled in a leased block of preallocated
-memory, the *staging*, and becomes a *proposal* only after all of it has been checked. An invalid frame discards the
-whole proposal. A missed deadline also ends the slot's *generation*. A frame of an older generation or round is dropped
-on its header (*prefix*) alone.
+A STEP has one *item* per request, each in its own slot. The reply is assembled in a leased block of the staging, and
+becomes a *proposal* only after all of it has been checked. An invalid frame discards the whole proposal. A missed
+deadline also ends the slot's *generation*. A frame of an older generation or round is dropped on its header (*prefix*)
+alone.
 """
 
 from collections.abc import Sequence

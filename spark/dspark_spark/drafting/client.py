@@ -3,9 +3,8 @@
 For each request, the engine calls:
 
 1. `begin`, which returns a *lease*: the request's claim on a slot of a worker.
-2. `context`, with the *taps* of its committed tokens: the target's hidden states that the drafter reads.
-3. `ask` and `collect` in each *round*, for a *proposal*: up to `depth` draft tokens after the *anchor*, which is the
-   last committed token.
+2. `context`, with the taps of its committed tokens.
+3. `ask` and `collect` in each *round*, for a *proposal*: up to `depth` draft tokens after the anchor.
 4. `end`.
 
 A request's *acceptance mode* (`Lane`) is its rule for verifying drafts: *greedy* compares argmaxes, *ratio* is

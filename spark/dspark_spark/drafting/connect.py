@@ -1,8 +1,8 @@
 """Connects an engine to its draft workers, given their addresses or a file that lists them.
 
-A *link* is the connection to one worker, and a *pool* balances requests over several workers, its *members*.
-*Taps* are the target's hidden states that a drafter reads. The *tap store* keeps them in RAM, so that another worker
-can take a request over, and so that a prefix cache hit still has its taps.
+A *link* is the connection to one worker, and a *pool* balances requests over several workers, its *members*. The *tap
+store* keeps taps in RAM, so that another worker can take a request over, and so that a prefix cache hit still has its
+taps.
 """
 
 import logging

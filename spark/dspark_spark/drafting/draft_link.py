@@ -1,8 +1,7 @@
 """The verifier's link to one draft worker: it opens leases, sends context, collects proposals, and reconnects.
 
-A *lease* is one request's claim on a slot of a draft worker. Its *context* is its tokens and its *taps*, the target's
-hidden states that the drafter reads. A *round* asks for its next draft tokens (a *proposal*) with a STEP. Words in
-capitals are messages of `proto/SPEC.md`.
+A lease's context is its tokens and its taps. A *round* asks for its next draft tokens (a *proposal*) with a STEP. Words
+in capitals are messages of `proto/SPEC.md`.
 
 The link is *up* once the worker has sent ACCEPT. Otherwise it is *down*, and retries HELLO with a backoff. Silence, a
 connection error, a full socket or an outgoing frame that violates the protocol bring it down. The engine then decodes

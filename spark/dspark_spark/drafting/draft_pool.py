@@ -1,7 +1,7 @@
 """Load balancing and failover across draft workers, which the engine sees as a single `DraftSource`.
 
-A *lease* is one request's claim on a slot of a draft worker. A *round* asks that worker for the request's next draft
-tokens with a STEP message, and a *link* is the connection to one worker.
+A *round* asks that worker for the request's next draft tokens with a STEP message, and a *link* is the connection to
+one worker.
 
 Placement:
 

@@ -1,8 +1,8 @@
 """How the images of a prompt appear to drafters, which get neither pixels nor embeddings.
 
-Some drafters read *taps*, which are hidden states of the target, and get those of every image token. Taps are cached by
-their tokens and a *salt*, as with vLLM's `cache_salt`: in the server, and in the worker of an MTP head. But all images
-have the same placeholder tokens. So two things tell images apart:
+Some drafters read taps, and get those of every image token. Taps are cached by their tokens and a *salt*, as with
+vLLM's `cache_salt`: in the server, and in the worker of an MTP head. But all images have the same placeholder tokens.
+So two things tell images apart:
 
 - `ImageSalt` keys each block of the verifier's tap store by the images that begin before the block's end.
 - `write_placeholders` replaces an image's first placeholders by ids that depend on its content. They are valid

@@ -1,7 +1,5 @@
 """Keeps the taps of running requests in a `TapStore`, so that any worker can be given a request's context.
 
-Taps are the target's hidden states that a drafter reads, and a lease is one request's claim on a worker.
-
 A request's positions fall into these intervals. The drafting package and its tests use the same names::
 
     0       opening_end          needed_start     lease.start      lease.context_end   len(lease.tokens)

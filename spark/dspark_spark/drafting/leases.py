@@ -1,8 +1,7 @@
 """The data that the engine shares with its connections (*links*) to draft workers, `draft_link` and `draft_pool`.
 
-- A *lease* is one request's claim on a slot of a worker. It holds the request's tokens, and its *taps*: the target's
-  hidden states that the drafter reads.
-- A *round* asks for draft tokens after the *anchor*, the last committed token. Its message is called STEP.
+- A lease holds its request's tokens and taps.
+- A *round* asks for draft tokens after the anchor. Its message is called STEP.
 
 A round is *lost* if it is late or fails. The worker's slot must then be reset, and get the whole context again.
 After the first loss, that happens at once. After further losses, the link backs off before it resets the slot, and

@@ -1,8 +1,8 @@
 """Creates the *members* of a draft pool: each worker's address, with the handshake (HELLO) for its drafter checkpoint.
 
 A worker may serve another checkpoint than the configured drafter, which allows a rolling swap. That checkpoint must
-read the same *taps*, the target's hidden states that the engine collects, since those cannot change while the engine
-runs. No member is made for a checkpoint that does not fit.
+read the same taps, since those cannot change while the engine runs. No member is made for a checkpoint that does not
+fit.
 """
 
 import secrets

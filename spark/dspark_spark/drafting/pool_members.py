@@ -1,8 +1,8 @@
 """The records of a pool of draft workers: its members, their health and backoff, and the assignment of requests.
 
 `draft_pool` uses them to decide which request goes to which worker. A *link* is the connection to a worker, which HELLO
-opens. A *lease* is one request's claim on a slot of a draft worker. A *round* asks for its draft tokens with a STEP
-message, and is *late* if it misses its deadline. The pool's *choice* picks local or remote drafters.
+opens. A *round* asks for a lease's draft tokens with a STEP message, and is *late* if it misses its deadline. The
+pool's *choice* picks local or remote drafters.
 """
 
 import time

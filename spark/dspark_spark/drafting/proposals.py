@@ -1,9 +1,8 @@
 """Validates a draft worker's reply, copies out its draft distributions for the sampler, and audits the draws.
 
 Rejection sampling is exact only if each draft token really came from the distribution *q* that was sent with it. So an
-*audit* repeats the worker's random draw with the same keys.
-A *row* is the q of one draft token. A sparse row lists up to `support` token ids, of which `entries` are used. A dense
-row covers the whole vocabulary. The *anchor* is the last committed token, after which the drafts begin.
+*audit* repeats the worker's random draw with the same keys. A sparse row lists up to `support` token ids, of which
+`entries` are used. A dense row covers the whole vocabulary.
 """
 
 from collections.abc import Sequence

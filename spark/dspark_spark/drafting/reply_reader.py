@@ -1,8 +1,8 @@
 """Turns the replies of draft workers into *proposals*: draft tokens that are safe to verify.
 
-Each draft comes with a *row*, its draft distribution q, and a *confidence* that it will be accepted. The rows are
-validated, and an *audit* repeats the worker's random draws to check that each draft came from its row. A bad reply is
-discarded and counted, never repaired, and its worker is *quarantined*: not used again until it restarts.
+Each draft comes with a row of q and a confidence. The rows are validated, and an *audit* repeats the worker's random
+draws to check that each draft came from its row. A bad reply is discarded and counted, never repaired, and its worker
+is *quarantined*: not used again until it restarts.
 
 A drafter that stops early pads its reply with *fillers*, which have the confidence 0.
 """

@@ -1,8 +1,7 @@
 """The engine's interface to draft workers, which `DraftLink` implements for one worker and `DraftPool` for several.
 
-A *lease* is one request's claim on a slot of a draft worker. In a *round*, a STEP message asks for the next draft
-tokens of several leases, and each gets a *proposal* in reply. Before that, the worker needs the request's *context*:
-its tokens, or the target's hidden states for them.
+In a round, a STEP message asks for the next draft tokens of several leases, and each gets a *proposal* in reply. Before
+that, the worker needs the request's *context*: its tokens, or the target's hidden states for them.
 """
 
 from collections.abc import Mapping, Sequence

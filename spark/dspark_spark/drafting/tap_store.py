@@ -1,4 +1,4 @@
-"""Paged host memory for *taps*, the target's hidden states that a drafter reads.
+"""Paged host memory for taps.
 
 Taps are kept after they have been sent, so that another worker can take a request over. They also stay cached after the
 request has ended, because a hit in the engine's prefix cache computes none. A full block's key is the digest of all

@@ -1,7 +1,7 @@
 """Tracks the context of each request for a drafter that reads only tokens, such as a draft model.
 
-This is the counterpart of `KeptContexts`, which stores the target's hidden states (*taps*).
-A request's context is its tokens from `lease.start` to `lease.context_end`. Only those bounds and their hashes change.
+This is the counterpart of `KeptContexts`, which stores taps. A request's context is its tokens from `lease.start` to
+`lease.context_end`. Only those bounds and their hashes change.
 """
 
 from collections.abc import Hashable

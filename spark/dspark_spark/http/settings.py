@@ -1,7 +1,7 @@
 """The settings of the HTTP server, and the `system_fingerprint` that identifies its configuration.
 
-`EndpointSettings` is one frozen value, which `build_app` and the routes read. A *router* is `dspark router`, the load
-balancer, and a *replica* is a server behind it. A *gateway* forwards requests to one of several models on one port.
+`EndpointSettings` is one frozen value, which `build_app` and the routes read. A *gateway* forwards requests to one of
+several models on one port.
 """
 
 import hashlib

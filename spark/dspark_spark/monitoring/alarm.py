@@ -3,8 +3,7 @@
 When speculation fails, the text stays correct and only the speedup is lost, so nothing else shows the failure.
 The rules get the time as an argument, and run in the engine's thread.
 
-A *proposal* is the draft tokens of one request in one round. Some rules count over *windows*. A window ends once it has
-both its minimum duration and its minimum number of events.
+Some rules count over *windows*. A window ends once it has both its minimum duration and its minimum number of events.
 """
 
 import logging

@@ -1,7 +1,7 @@
 """The server's Prometheus metrics, with the prefix `dspark:`. The engine thread and the HTTP endpoint write to them.
 
-A *proposal* is the draft tokens of one request in one round. As in vLLM's metrics, "drafts" in a name counts proposals,
-and not tokens. Lookup drafts come from prompt lookup instead of a draft worker.
+As in vLLM's metrics, "drafts" in a name counts proposals, and not tokens. Lookup drafts come from prompt lookup instead
+of a draft worker.
 
 The series of every draft position exists from the start, so that a drafter that does nothing shows as zeros.
 """

@@ -1,7 +1,5 @@
 """The messages between rank 0 (the *host*) and the other pipeline stages. Cache operations are in `ranks.plans`.
 
-A *pipeline stage* is a rank that holds a range of the model's layers. *Taps* are hidden states that a drafter reads.
-
 Messages travel as msgpack, and are decoded only into these types. A pipeline stage replies to its requests in order.
 """
 

@@ -1,7 +1,6 @@
 """Makes all pipeline stages look like one `Target` model to the engine.
 
-The engine runs on rank 0, the *host*, which also has the last stage. *Taps* are the hidden states that a drafter reads,
-and each stage returns those of its layers.
+The engine runs on rank 0, the *host*, which also has the last stage. Each stage returns the taps of its layers.
 
 A forward pass returns only once the host has finished its last micro-batch. So no work is in flight between two calls,
 and the engine saves states, cancels, preempts and times its steps as it does on one machine.

@@ -1,8 +1,8 @@
 """Lists the likely outcomes of a round of verification, and estimates the gain of preparing drafts for each.
 
 This is the base of *working ahead*: while the target verifies the drafts that were sent, the drafter prepares the next
-round, until the verifier asks for it with a STEP. An *outcome* is the *anchor* (the last committed token), the accepted
-drafts, and the verifier's own token. A *guess* is an outcome that is being prepared for.
+round, until the verifier asks for it with a STEP. An *outcome* is the anchor, the accepted drafts, and the verifier's
+own token. A *guess* is an outcome that is being prepared for.
 
 A chain's *survival* is the probability that all its drafts are accepted. Drafting normally stops once that is below
 `stop_below`. The verifier may also *cut* a chain, which means that it verifies only the first drafts.

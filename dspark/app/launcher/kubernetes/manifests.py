@@ -1,7 +1,7 @@
 """Turns a cluster file into Kubernetes objects: pods with one or several ranks, in a LeaderWorkerSet or StatefulSets.
 
-A *group* is a service of model servers (verifiers), and a *pool* is a service of draft workers. Each, like the router,
-is a `ServiceSpec`. A *role* is one process of a replica.
+A *group* is a service of model servers (verifiers), and a *pool* is a service of draft workers. Each group and pool,
+like the router, is a `ServiceSpec`. A *role* is one process of a replica.
 
 A deleted pod of a group first waits until it gets no new requests, and then finishes its requests within `stop_s`.
 vLLM does that through `--shutdown-timeout`. A vLLM pod instead waits for all of `stop_s` if it is not its replica's

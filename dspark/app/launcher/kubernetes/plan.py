@@ -2,9 +2,8 @@
 
 The comparison uses a server-side dry run. So defaults do not count as differences, while edits by hand do.
 
-A *group* is a service of model servers (verifiers), and a *pool* is a service of draft workers. A *workload* is an
-object that owns pods. Changing its *stamp*, a timestamp in its pod template, replaces those pods. A replica's *offer*
-is its model names, target and API keys.
+A *workload* is an object that owns pods. Changing its *stamp*, a timestamp in its pod template, replaces those pods. A
+replica's *offer* is its model names, target and API keys.
 """
 
 import re

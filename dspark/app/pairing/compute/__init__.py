@@ -1,7 +1,5 @@
 """Splits the target model across paired machines, for `dspark join --compute`.
 
-The *host* is the server, and a *guest* is a paired machine that runs `dspark join --compute`.
-
 A *layout* says how the target is split: into two tensor-parallel ranks, or into pipeline stages on the host and up to
 seven guests. In both cases, host and guests form a `RankGroup`.
 

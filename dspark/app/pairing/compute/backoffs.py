@@ -1,4 +1,4 @@
-"""Tracks when a server may try again to split its model with a paired machine (a *guest*) that it has dismissed.
+"""Tracks when a server may try again to split its model with a guest that it has dismissed.
 
 A guest is dismissed because it has failed, because the predicted speedup is too low, or as a standby that is not needed
 yet. Each attempt can pause the server, so the backoff grows exponentially.

@@ -1,8 +1,7 @@
 """The messages with which a server and a paired machine agree to split the model, and the channel that carries them.
 
-The *host* is the server, and a *guest* is a paired machine that runs `dspark join --compute`. Together they form a
-*group*, in which the target is split into tensor-parallel ranks or pipeline stages. Each such split is a *layout*.
-A *task* is the list of model files that a guest has to download for a layout.
+Host and guests form a *group*, in which the target is split into tensor-parallel ranks or pipeline stages. Each such
+split is a *layout*. A *task* is the list of model files that a guest has to download for a layout.
 
     host                           guest
     Release (dspark version) <->   Release

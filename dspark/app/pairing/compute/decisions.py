@@ -1,9 +1,8 @@
 """Decides when a server measures its guests, changes the layout of its target, waits, and dismisses a guest.
 
-The *host* is the server, and a *guest* is a paired machine that runs `dspark join --compute`. A *layout* splits the
-target across them, as tensor-parallel ranks or as pipeline stages, and a *group* is the processes that run a layout.
-A *negotiation* is the control session with one guest. Guests are identified by their public keys.
-The target is *down* while it is too large for the host and has no layout.
+A *layout* splits the target across host and guests, as tensor-parallel ranks or as pipeline stages, and a *group* is
+the processes that run a layout. A *negotiation* is the control session with one guest. Guests are identified by their
+public keys. The target is *down* while it is too large for the host and has no layout.
 
 This module does no I/O and reads no clock. The caller, which is the `supervisor` or the simulator, gets the next step
 from `LayoutPolicy.decide`, executes it, and reports the outcome to the `on_*` methods.

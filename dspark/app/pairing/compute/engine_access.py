@@ -1,7 +1,7 @@
 """Lets the thread that splits the target across paired machines (`supervisor`) time passes in a running engine.
 
-Only the engine thread may call the target, so each measurement is queued there and runs between two engine steps.
-The *host* is the server, the *guests* are the paired machines, and a *layout* is a split into ranks or pipeline stages.
+Only the engine thread may call the target, so each measurement is queued there and runs between two engine steps. A
+*layout* is a split into ranks or pipeline stages.
 """
 
 from collections.abc import Callable

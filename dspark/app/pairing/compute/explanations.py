@@ -1,4 +1,4 @@
-"""The messages that say why a paired machine (a *guest*) does not compute, or why the target cannot be loaded.
+"""The messages that say why a guest does not compute, or why the target cannot be loaded.
 
 A *layout* splits the target across the server and its guests, as tensor-parallel ranks or as pipeline stages.
 """

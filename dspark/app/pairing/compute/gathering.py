@@ -1,8 +1,8 @@
 """Waits at start-up for enough paired machines to hold a target that is too large for this machine.
 
-The server cannot start before that, because the size of its KV cache depends on their memory.
-The *host* is the server, and a *guest* is a paired machine. A *layout* splits the target across them, as
-tensor-parallel ranks or as pipeline stages. A *lender* offers a llama.cpp RPC server instead (see `borrowing`).
+The server cannot start before that, because the size of its KV cache depends on their memory. A *layout* splits the
+target across host and guests, as tensor-parallel ranks or as pipeline stages. A *lender* offers a llama.cpp RPC server
+instead (see `borrowing`).
 """
 
 import math

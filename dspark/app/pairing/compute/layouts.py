@@ -1,7 +1,6 @@
 """Predicts the speedup of each layout with the measured guests, and chooses the best. It measures nothing itself.
 
-The *host* is the server, and a *guest* is a paired machine that runs `dspark join --compute`. A *layout* splits the
-target across host and guests, as tensor-parallel ranks or as pipeline stages.
+A *layout* splits the target across host and guests, as tensor-parallel ranks or as pipeline stages.
 
 Two tensor-parallel ranks speed up decode and prefill, but exchange activations in every layer, so they need a wired
 link. Pipeline stages speed up only prefill, but work with any number of machines and almost any link.

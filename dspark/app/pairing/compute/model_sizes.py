@@ -1,8 +1,8 @@
 """The target's sizes from which the speed of a split is predicted, and the obstacles that rule a kind of split out.
 
-The server (the *host*) splits its target with paired machines (*guests*), as tensor-parallel ranks or pipeline stages.
-Compute is counted in *products*: multiplications per token. `position_bytes` is the KV cache per token, and
-`slot_bytes` the memory per running request. A model's `ends` are its embedding and its LM head.
+The host splits its target with guests, as tensor-parallel ranks or pipeline stages. Compute is counted in *products*:
+multiplications per token. `position_bytes` is the KV cache per token, and `slot_bytes` the memory per running request.
+A model's `ends` are its embedding and its LM head.
 """
 
 from collections import Counter

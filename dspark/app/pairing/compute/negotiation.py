@@ -1,8 +1,8 @@
 """The server's control session (*negotiation*) with one paired machine that may compute a part of the target.
 
-The *host* is the server, and a *guest* is a paired machine that runs `dspark join --compute`. The host measures the
-guest, assigns it a *task* (the files to download), and has it start the process that joins the *group* of ranks or
-pipeline stages. The session lasts until the guest is dismissed. `control` has a diagram of the messages.
+The host measures the guest, assigns it a *task* (the files to download), and has it start the process that joins the
+*group* of ranks or pipeline stages. The session lasts until the guest is dismissed. `control` has a diagram of the
+messages.
 """
 
 import socket

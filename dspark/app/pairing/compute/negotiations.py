@@ -1,8 +1,8 @@
 """Runs the server's control sessions (*negotiations*) with all machines that offer to compute a part of the target.
 
-It measures the machines, assigns their downloads, and forms the `RankGroup`. `LayoutPolicy` decides when.
-The *host* is the server, and a *guest* is a paired machine, identified by its public key. A *layout* splits the target
-across host and guests, as tensor-parallel ranks or as pipeline stages.
+It measures the machines, assigns their downloads, and forms the `RankGroup`. `LayoutPolicy` decides when. A guest is
+identified by its public key. A *layout* splits the target across host and guests, as tensor-parallel ranks or as
+pipeline stages.
 """
 
 import logging

@@ -1,4 +1,4 @@
-"""Converts the `Offer` of a paired machine (a *guest*) into the speeds and limits that the planner uses."""
+"""Converts the `Offer` of a guest into the speeds and limits that the planner uses."""
 
 from dspark.app.pairing.compute import control
 from dspark.app.pairing.compute.layouts import MeasuredGuest

@@ -1,9 +1,8 @@
 """Finds out at start-up whether the target is too large for this machine, and if so waits for machines to share it.
 
-The *host* is the server, and a *guest* is a paired machine. A *layout* splits the target across them, as
-tensor-parallel ranks or as pipeline stages. A *lender* offers a llama.cpp RPC server instead (see `borrowing`).
-The KV cache is sized for the memory of the first guests that suffice. An oversized target is split however slow the
-network is, since there is nothing to fall back to.
+A *layout* splits the target across host and guests, as tensor-parallel ranks or as pipeline stages. A *lender* offers a
+llama.cpp RPC server instead (see `borrowing`). The KV cache is sized for the memory of the first guests that suffice.
+An oversized target is split however slow the network is, since there is nothing to fall back to.
 """
 
 import math

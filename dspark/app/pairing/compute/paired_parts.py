@@ -1,4 +1,4 @@
-"""Passes the rank groups that `supervisor` forms with paired machines (*guests*) to the thread that loads the target.
+"""Passes the rank groups that `supervisor` forms with guests to the thread that loads the target.
 
 The loading thread is the main thread until there is an engine, and then the engine thread. It runs the `SplitServer`,
 which reloads the target for each new group, and gets that group from a `PartSource`. `PairedParts` is such a source.

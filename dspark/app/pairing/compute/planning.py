@@ -1,8 +1,8 @@
 """Builds the `LayoutPlanner` of a server from its model's sizes and its memory plan.
 
-The planner chooses a *layout*: how to split the target between the server's machine (the *host*) and paired machines
-(*guests*). The memory plan (`planned`) is the start-up decision on the context length and the KV cache's size.
-`position_bytes` is memory per token of the KV cache, and a model's `ends` are its embedding and its LM head.
+The planner chooses a *layout*: how to split the target between the host and guests. The memory plan (`planned`) is the
+start-up decision on the context length and the KV cache's size. `position_bytes` is memory per token of the KV cache,
+and a model's `ends` are its embedding and its LM head.
 """
 
 import math

@@ -1,6 +1,6 @@
 """Starts and watches the processes in which `dspark join --compute` computes its part of a server's model.
 
-Each process belongs to one *group* of tensor-parallel ranks or pipeline stages, which the server (the *host*) leads.
+Each process belongs to one *group* of tensor-parallel ranks or pipeline stages, which the host leads.
 
 A rank is a child process, so that its memory is returned when its group ends, and so that it does not share the GIL
 with the network I/O. Like a drafter's worker, it cannot reach Hugging Face, and never runs the target's chat template.

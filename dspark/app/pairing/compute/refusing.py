@@ -1,4 +1,4 @@
-"""Refuses paired machines (*guests*) that offer to compute if the server cannot split its target, and says why."""
+"""Refuses guests that offer to compute if the server cannot split its target, and says why."""
 
 import threading
 from collections.abc import Iterator

@@ -1,4 +1,4 @@
-"""Keeps and publishes the status of each paired machine (*guest*) that offers to compute a part of the target."""
+"""Keeps and publishes the status of each guest that offers to compute a part of the target."""
 
 import logging
 from collections.abc import Sequence

@@ -1,8 +1,8 @@
 """The `compute` service of `dspark join --compute`, through which a server gives this machine a part of its model.
 
-The server is the *host*, and this machine its *guest*. In a *negotiation*, whose messages are in `control`, the service
-answers the host's speed probes, downloads weights, and starts the process of a rank or pipeline stage.
-Before this machine leaves, it lets the host copy its KV cache, so that cached prefixes survive.
+In a *negotiation*, whose messages are in `control`, the service answers the host's speed probes, downloads weights, and
+starts the process of a rank or pipeline stage. Before this machine leaves, it lets the host copy its KV cache, so that
+cached prefixes survive.
 """
 
 import math

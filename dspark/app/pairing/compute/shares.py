@@ -1,6 +1,5 @@
 """Chooses the share of the target that a guest gets as the second of two tensor-parallel ranks.
 
-The *host* is the server, and a *guest* is a paired machine that runs `dspark join --compute`.
 A share is counted in *parts*, of which the model has `SHARE_PARTS`. `guest_speed` is relative to the host's speed.
 
 The shares decide the order of floating-point sums, and so the last bits of the logits. Measurement noise must not

@@ -1,9 +1,8 @@
 """The actions (*steps*) with which a server splits its target across paired machines.
 
 `LayoutPolicy.decide` returns a step, and the `supervisor` executes it. Each docstring names the policy's methods to
-which the outcome must be reported.
-The *host* is the server, and a *guest* is a paired machine, whose public key is its `key`. A *negotiation* is the
-control session with a guest. A *layout* splits the target across them, as tensor-parallel ranks or as pipeline stages.
+which the outcome must be reported. A guest's `key` is its public key. A *negotiation* is the control session with a
+guest. A *layout* splits the target across host and guests, as tensor-parallel ranks or as pipeline stages.
 """
 
 from typing import Literal

@@ -1,7 +1,7 @@
 """Splits a running server's target model across paired machines, by executing the steps that `LayoutPolicy` returns.
 
-The *host* is this server, and a *guest* is a machine that runs `dspark join --compute`. A *layout* divides the target
-into tensor-parallel ranks or pipeline stages, and a *group* is the `RankGroup` that runs a layout.
+A *layout* divides the target into tensor-parallel ranks or pipeline stages, and a *group* is the `RankGroup` that runs
+a layout.
 
 Invariants:
 

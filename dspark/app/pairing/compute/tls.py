@@ -1,7 +1,7 @@
 """Mutually authenticated TLS 1.3 connections between the host and the process that computes on a guest.
 
-The *host* is the server, and a *guest* is a paired machine that runs `dspark join --compute`. Their control messages
-use the *paired link*, an encrypted ZeroMQ tunnel. That is too slow for activations, which use these connections.
+Host and guests send their control messages over the *paired link*, an encrypted ZeroMQ tunnel. That is too slow for
+activations, which use these connections.
 
 For each control session, both machines make a new self-signed certificate, and exchange it over the link. Each
 trusts the peer's certificate and nothing else, so the pairing authenticates these connections too. The guest connects,

@@ -1,9 +1,9 @@
 """Times a target's passes before and after it is split across paired machines, and reports the speedup.
 
 A *trial* is such a timing with made-up tokens. It shows whether a split is faster before real requests have done so,
-and applies only to a target that also fits the server's machine (the *host*) alone. The paired machines are *guests*.
-A *layout* is a split into tensor-parallel ranks or pipeline stages. The *baseline* models the unsplit pass times.
-A *chat* is the decode phase of a single request, and a *turn* is a long prompt plus its answer.
+and applies only to a target that also fits the host alone. A *layout* is a split into tensor-parallel ranks or pipeline
+stages. The *baseline* models the unsplit pass times. A *chat* is the decode phase of a single request, and a *turn* is
+a long prompt plus its answer.
 """
 
 import logging

@@ -1,4 +1,4 @@
-"""Finds the server (the *host*) to which `dspark join` (the *guest*) connects, and the best route to it.
+"""Finds the host to which `dspark join` connects, and the best route to it.
 
 A new guest looks for the host that knows its pairing code. A paired guest knows its host's public key.
 

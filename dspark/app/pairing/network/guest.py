@@ -1,8 +1,7 @@
 """The guest's end of a link: it pairs with a code once, and then reconnects to its host whenever the link is down.
 
-The *guest* is `dspark join`, the *host* is the server, and their *link* is one encrypted connection that carries many
-streams. A stream goes to a named *service* of the other side. Events go to the main loop in `joined`.
-HELLO and BYE are the first and the last message on a link.
+The *link* to the host is one encrypted connection that carries many streams. A stream goes to a named *service* of the
+other side. Events go to the main loop in `joined`. HELLO and BYE are the first and the last message on a link.
 
 Of several paired hosts, the guest joins the first that answers, and stays with it. `dialing` chooses the route.
 

@@ -1,4 +1,4 @@
-"""Decides which task each paired machine (*guest*) of a server gets, and sends it.
+"""Decides which task each guest of a server gets, and sends it.
 
 A *task* lists a drafter's files and worker options. A guest that must not draft gets an empty task with the reason.
 """

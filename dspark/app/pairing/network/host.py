@@ -1,8 +1,8 @@
 """The host's end of the links: it invites and authenticates guests, and connects local sockets to their services.
 
-The *host* is the server, and a *guest* is a paired machine that runs `dspark join`. Their *link* is one ZeroMQ
-connection, encrypted by CURVE, that carries many streams. A stream goes to a named *service* of the other side, such as
-drafts or a download. A *task* is what the host asks a guest to run: model files and worker options.
+The *link* to a guest is one ZeroMQ connection, encrypted by CURVE, that carries many streams. A stream goes to a named
+*service* of the other side, such as drafts or a download. A *task* is what the host asks a guest to run: model files
+and worker options.
 
 A guest is identified by its public CURVE key, and has at most one link.
 

@@ -1,7 +1,6 @@
 """Runs the pairing exchange of `dspark_proto.join.pairing` over plain TCP, for both the host and the guest.
 
-The *host* is the server, and the *guest* is `dspark join`. Both prove that they know a short code, and exchange their
-public keys.
+Host and guest prove that they know a short code, and exchange their public keys.
 
 An *invitation* is a code that a host currently accepts. The exchange uses SPAKE2, so an eavesdropper learns nothing
 about the code, and an active attacker can test one guess per attempt. Both sides therefore limit their attempts.

@@ -1,7 +1,7 @@
 """Tunnels local sockets through the one connection between a host and a guest.
 
-The *host* is the server, and a *guest* is a paired machine that runs `dspark join`. Their connection is the *link*.
-Words in capitals are messages of the join protocol, `dspark_proto.join`.
+The connection between a host and a guest is their *link*. Words in capitals are messages of the join protocol,
+`dspark_proto.join`.
 
 Each stream joins a socket on this machine to a socket on the other. `JoinSession` implements the protocol without I/O,
 and this module moves the bytes. Every stream has its own credit-based flow control, so a slow reader stalls no other.

@@ -1,6 +1,6 @@
 """Paces a model's download to a paired machine, so that it does not delay the draft tokens on the same link.
 
-A *link* is the tunnel between a server and that machine. A *round* is one request for draft tokens, with its reply.
+A *link* is the tunnel between a server and that machine.
 
 All streams of a link travel in one TCP connection. A transfer that used its whole flow-control window would queue
 more than a second of data at 30 Mbit/s, and every round behind that queue would miss its deadline.

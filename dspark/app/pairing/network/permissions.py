@@ -1,4 +1,4 @@
-"""The services of a paired machine (a *guest*) that a server uses only with the permission of the server's user.
+"""The services of a guest that a server uses only with the permission of the server's user.
 
 Drafting needs no permission, because the server verifies every draft. A guest that computes or holds part of the target
 can change any answer. The services that it offers when it pairs are permitted, and `dspark pairings` changes that.

@@ -1,7 +1,6 @@
 """Derives pairings from a shared secret, so that a verifier and its lenders in a cluster need no code.
 
-A *lender* holds offloaded layers of the verifier's model. It connects as a paired machine, but the launcher starts it,
-so nobody could type a pairing code.
+A lender connects as a paired machine, but the launcher starts it, so nobody could type a pairing code.
 
 Each machine's key pair is a function of the secret and the machine's name. So every machine can compute the others'
 public keys, and anyone who has the secret can act as any of them.

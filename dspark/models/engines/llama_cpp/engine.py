@@ -3,8 +3,7 @@
 The constructor reads only the GGUF's header, and what `probe` has found out about it in a child process. So memory can
 be planned before the weights are downloaded or loaded.
 
-A *tap* is a hidden state that a drafter reads. A *snapshot* is llama.cpp's copy of a recurrent state after one token,
-with which a rejected draft is rolled back. A *slot* is one request's part of the KV cache.
+A *snapshot* is llama.cpp's copy of a recurrent state after one token, with which a rejected draft is rolled back.
 """
 
 import logging

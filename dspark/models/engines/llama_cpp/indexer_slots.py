@@ -4,9 +4,9 @@ The prefix cache shares and offloads ranges of positions. But llama.cpp copies o
 aborts if it is asked for a range, so this module copies a whole sequence and trims the copy. Models with an indexer but
 no state, such as DeepSeek-V3.2, have no such limit, and use `LlamaKvSlots`.
 
-A *slot* holds one request, as one llama.cpp *sequence*. A *cell* is the KV entry of one position. Two sequences belong
-to no request. The *scratch* sequence holds a copy while it is trimmed. The *staging* sequence holds a long range that
-is being offloaded. Its id is `n_seq_max` or above (*undeclared*), so it can share cells, but has no recurrent state.
+A slot is one llama.cpp *sequence*. A *cell* is the KV entry of one position. Two sequences belong to no request. The
+*scratch* sequence holds a copy while it is trimmed. The *staging* sequence holds a long range that is being offloaded.
+Its id is `n_seq_max` or above (*undeclared*), so it can share cells, but has no recurrent state.
 """
 
 from collections.abc import Sequence

@@ -3,8 +3,7 @@
 A token's *index* is its place among the tokens of all segments. Logits and taps are returned by index, in whatever
 order the passes have run. *Replayed* tokens only rebuild a recurrent state, so they have no index and give no results.
 
-A *slot* is one request's part of the KV cache, and a *segment* is its new tokens. *Taps* are the hidden states that
-drafters read. An *image span* is a run of tokens whose inputs are an image's embeddings. It gets passes of its own.
+An image span gets passes of its own.
 """
 
 from bisect import bisect_left

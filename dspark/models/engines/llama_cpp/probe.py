@@ -1,8 +1,8 @@
 """Asks llama.cpp about a GGUF in a child process, and caches the answers on disk.
 
-Drafters need *taps*, the hidden states of a target's layers. The library has no call that says whether an architecture
-gives taps. It aborts if the architecture does not, and also on many damaged files, so the server must not try it in
-its own process. Except in `try_head`, the child reads no weights, so it works as soon as the headers are downloaded.
+Drafters need taps. The library has no call that says whether an architecture gives taps. It aborts if the architecture
+does not, and also on many damaged files, so the server must not try it in its own process. Except in `try_head`, the
+child reads no weights, so it works as soon as the headers are downloaded.
 
 The child prints its answers as lines of JSON. The last line counts, even if the child aborts afterwards.
 

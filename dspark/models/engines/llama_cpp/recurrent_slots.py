@@ -1,6 +1,6 @@
 """The KV cache slots of a model with a recurrent state, which llama.cpp can roll back only a little or not at all.
 
-A *slot* holds one request, as one llama.cpp sequence. Rejected drafts must be rolled back, in one of two ways:
+A slot is one llama.cpp sequence. Rejected drafts must be rolled back, in one of two ways:
 
 - *Snapshots* are llama.cpp's copies of the state after each token of the last pass. Rolling back to one is free.
   Qwen3.5, LFM2 and Nemotron-H have them.

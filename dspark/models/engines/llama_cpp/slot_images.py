@@ -1,4 +1,4 @@
-"""Tracks the images in one request's KV cache (its *slot*), to translate dspark's positions into llama.cpp's.
+"""Tracks the images in one slot, to translate dspark's positions into llama.cpp's.
 
 An *image span* is a run of tokens whose inputs are an image's embeddings. dspark counts each of them as one position.
 With M-RoPE, llama.cpp gives all tokens of a span one position, and the text after it continues at that position plus

@@ -1,9 +1,8 @@
 """The KV cache of a model without a recurrent state, on llama.cpp.
 
-A *slot* holds one request, as one sequence of a llama.cpp context. A *cell* is llama.cpp's KV entry of one position.
-All slots draw on the same cells, so a prefix that is copied to another slot takes no memory. llama.cpp saves and
-restores only whole sequences. A range of positions therefore goes through a spare *scratch* sequence, which is empty
-between calls.
+A slot is one sequence of a llama.cpp context. A *cell* is llama.cpp's KV entry of one position. All slots draw on the
+same cells, so a prefix that is copied to another slot takes no memory. llama.cpp saves and restores only whole
+sequences. A range of positions therefore goes through a spare *scratch* sequence, which is empty between calls.
 
 Positions are dspark's, in which each image token counts as one. `SlotImages` translates them for every call of the
 context.

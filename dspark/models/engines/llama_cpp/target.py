@@ -1,8 +1,7 @@
 """A model that llama.cpp computes, behind the `Target` interface that the scheduler calls.
 
-This module sizes the KV cache and validates each pass, because llama.cpp aborts the process on bad input. A *slot* is
-one request's part of the KV cache, a *segment* is its new tokens, and a *cell* is the KV entry of one position. *Taps*
-are the hidden states that a drafter reads.
+This module sizes the KV cache and validates each pass, because llama.cpp aborts the process on bad input. A *cell* is
+the KV entry of one position.
 """
 
 from collections.abc import Sequence

@@ -1,7 +1,7 @@
 """The KV cache slots of a model whose sliding-window layers keep only their window.
 
-A *slot* holds one request, as one llama.cpp sequence. A *cell* is the KV entry of one position. The window is treated
-like a recurrent state: it is saved and restored apart from the entries of the other layers.
+A slot is one llama.cpp sequence. A *cell* is the KV entry of one position. The window is treated like a recurrent
+state: it is saved and restored apart from the entries of the other layers.
 
 In sliding-window layers, llama.cpp reuses every cell that has left the window of its only sequence. A rollback needs
 some of those cells, so a second sequence, the slot's twin, pins them by sharing them.

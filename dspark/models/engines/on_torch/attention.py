@@ -1,8 +1,7 @@
 """Plans the attention of a batch on a GPU, so that each layer makes few kernel calls.
 
-A *segment* is one request's new tokens, and a *slot* is its part of the KV cache. Segments are grouped into batches,
-each of which attends in one call that reads the KV cache in place. Usually one batch has all decoding requests, and
-another has the prefill chunks of more than 32 tokens.
+Segments are grouped into batches, each of which attends in one call that reads the KV cache in place. Usually one batch
+has all decoding requests, and another has the prefill chunks of more than 32 tokens.
 
 The calls use flash decoding (`SplitKeys`) if Triton works on the GPU, and otherwise torch's attention with masks.
 """

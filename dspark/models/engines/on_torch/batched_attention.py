@@ -1,11 +1,10 @@
 """Batched attention with padding and masks, for a GPU on which the Triton kernels of `split_keys` cannot run.
 
-The KV cache is dense, with a *slot* for each request, so the keys of neighbouring slots are a view and need no copy.
-Only the queries are padded into a rectangle, and a mask hides what a query must not see. The call therefore also reads
-stale KV entries, which must be finite: zero times NaN is NaN.
+The KV cache is dense, with a slot for each request, so the keys of neighbouring slots are a view and need no copy. Only
+the queries are padded into a rectangle, and a mask hides what a query must not see. The call therefore also reads stale
+KV entries, which must be finite: zero times NaN is NaN.
 
-A *segment* is one request's new tokens. Segments are padded to the longest of their call, so a segment that is much
-longer than the others gets a separate call.
+Segments are padded to the longest of their call, so a segment that is much longer than the others gets a separate call.
 """
 
 from collections.abc import Sequence

@@ -10,9 +10,9 @@ GPU, segments attend together (`attention`).
 Rejected drafts need no rollback, except in recurrent layers (`recurrent_cache`). The next pass overwrites their KV
 entries before any query can see them, because a causal mask ends at the segment's last token.
 
-The same pass captures *taps*: the outputs of chosen layers, which a drafter reads. A tap's number is the zero-based
-index of the layer whose *output* it is, as in DSpark's checkpoints. `description.py` defines the special numbers.
-`EMBEDDING_TAP` comes first in the result and `FINAL_NORM` last. With hyper-connections, that is all streams, unmixed.
+The same pass captures taps. A tap's number is the zero-based index of the layer whose *output* it is, as in DSpark's
+checkpoints. `description.py` defines the special numbers. `EMBEDDING_TAP` comes first in the result and `FINAL_NORM`
+last. With hyper-connections, that is all streams, unmixed.
 """
 
 from collections.abc import Iterable, Mapping, Sequence

@@ -1,6 +1,6 @@
 """The KV cache of the torch engine.
 
-It is dense and not paged: each running request has a *slot* of the full length, allocated at the start. Prefix caching
+It is dense and not paged: each running request has a slot of the full length, allocated at the start. Prefix caching
 copies ranges of positions between slots, or saves them to host memory. An *indexer* is the part of a sparse attention
 layer that selects blocks of positions, and has additional keys (`config.IndexerConfig`).
 """

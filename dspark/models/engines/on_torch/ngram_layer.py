@@ -1,6 +1,6 @@
 """Qwen4's n-gram layer on torch, which gates the embeddings of a token's n-grams into the residual streams.
 
-`config.NgramConfig` has the formulas. A *segment* is one request's new tokens, and a *slot* is its part of the cache.
+`config.NgramConfig` has the formulas.
 """
 
 from collections.abc import Sequence

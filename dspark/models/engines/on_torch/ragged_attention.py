@@ -1,8 +1,7 @@
 """Attention that loops over the requests of a batch, for CPUs. A GPU uses it only for a single request.
 
-A *segment* is one request's new tokens, and a *slot* is its part of the KV cache. In fp32 on a CPU, the tokens of a
-segment that may hold drafts attend one by one. Each token then makes the same call as without speculation, and gets the
-same bits, so drafts cannot change greedy output.
+In fp32 on a CPU, the tokens of a segment that may hold drafts attend one by one. Each token then makes the same call as
+without speculation, and gets the same bits, so drafts cannot change greedy output.
 """
 
 from collections.abc import Sequence

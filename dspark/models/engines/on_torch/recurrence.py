@@ -1,8 +1,8 @@
 """Runs the tokens of a pass through the recurrent states of Gated DeltaNet layers, on torch.
 
-A *segment* is one request's new tokens. A state cannot forget a rejected draft, so the stored state lags behind its
-sequence (`recurrent_cache`). Each segment is therefore extended into a *stretch*, which begins with the earlier tokens
-that the state has not absorbed yet. The new state is stored at the *rollback floor*, before any draft.
+A state cannot forget a rejected draft, so the stored state lags behind its sequence (`recurrent_cache`). Each segment
+is therefore extended into a *stretch*, which begins with the earlier tokens that the state has not absorbed yet. The
+new state is stored at the *rollback floor*, before any draft.
 
 A CPU runs one stretch at a time. It runs tokens that could be drafts one by one, so that their bits do not depend on
 what was drafted. A GPU runs all short stretches as one padded batch, without synchronising with the host.

@@ -1,7 +1,5 @@
 """Keeps the recurrent states of Gated DeltaNet layers on the torch engine, in a form that can drop rejected drafts.
 
-A *slot* is one request's part of the cache, and a *segment* is its new tokens in a pass.
-
 A state cannot forget a token, so it lags behind its sequence, and a ring buffer keeps the inputs of the later tokens.
 The next forward pass *replays* the accepted tokens from that buffer. `dspark.models.rollback` tracks the positions.
 The inputs are stored after the layer's projections, so a replay repeats no matmul with the weights.

@@ -1,7 +1,7 @@
 """Block-sparse attention, as in Qwen4, on torch. It loops over the requests, on any device.
 
 An *indexer* scores blocks of earlier positions with small keys, and each token attends only to its best blocks.
-`config.IndexerConfig` has the formulas. A *segment* is one request's new tokens, and a *slot* is its KV cache.
+`config.IndexerConfig` has the formulas.
 
 A decoding token reads only the blocks that it has selected. A prefill chunk, whose tokens all select differently, reads
 the whole slot under a mask. Neither synchronises a GPU with the host.

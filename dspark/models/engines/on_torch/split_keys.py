@@ -5,7 +5,7 @@ of the GPU is idle. dspark's kernels (`split_kernels`) need Triton, so a *trial*
 their results with torch's.
 
 Targets and draft models use them in every pass. So do DSpark and DFlash drafters, except in layers whose window slides
-with each token. A *slot* is one request's part of the KV cache.
+with each token.
 """
 
 from typing import NamedTuple

@@ -1,7 +1,6 @@
 """The torch network behind the `Target` interface that the scheduler calls. `segments.py` describes the methods.
 
-On a GPU, a pass takes one upload and one synchronisation. A *slot* is one request's part of the KV cache, a *segment*
-is its new tokens, and *taps* are the hidden states that a drafter reads.
+On a GPU, a pass takes one upload and one synchronisation.
 """
 
 from collections.abc import Callable, Sequence

@@ -1,4 +1,4 @@
-"""Performs the verifier's side of the handshake, for conformance cases that test a drafter (the *testee*).
+"""Performs the verifier's side of the handshake, for conformance cases that test a drafter.
 
 The verifier sends HELLO, and the drafter answers with ACCEPT or REJECT. With a shared secret, a CHALLENGE and a second
 HELLO come in between (SPEC.md 6). The testee's *facts* are its model identities and its secret.

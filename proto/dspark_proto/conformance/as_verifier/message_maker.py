@@ -1,7 +1,6 @@
 """Builds the messages that a verifier may send next, for conformance cases that test a drafter.
 
-*Taps* are the target's hidden states, one row per position. The *anchor* is the last committed token, and a *lane* is
-an acceptance rule. SPEC.md 1 and 7 define the rest.
+SPEC.md 1 and 7 define the terms.
 """
 
 from typing import Any

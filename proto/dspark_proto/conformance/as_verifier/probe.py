@@ -1,4 +1,4 @@
-"""Inspects the state of a drafter under conformance test (the *testee*), through the protocol alone.
+"""Inspects the state of a drafter under conformance test, through the protocol alone.
 
 A drafter must answer PING at once and in order. So a PING proves, without a wait, that the drafter has sent nothing
 before the PONG. STATS reports the resources that it holds, and how many frames it has dropped under each error code.

@@ -1,4 +1,4 @@
-"""Exchanges frames with a drafter under conformance test (the *testee*), in the role of the verifier.
+"""Exchanges frames with a drafter under conformance test, in the role of the verifier.
 
 It hides *housekeeping* from the cases: it answers the drafter's PINGs, and tracks its *credit*, which is the number of
 context rows that the verifier may send. A PONG with nonce 0 is an unsolicited credit update.

@@ -1,4 +1,4 @@
-"""Plays the verifier, so that conformance cases can test a drafter (the *testee*) through `DrafterHarness`.
+"""Plays the verifier, so that conformance cases can test a drafter through `DrafterHarness`.
 
 A verifier opens a slot for each request, sends its context, and then runs *rounds*: a STEP item asks for drafts, and
 ROW and COMPLETION messages bring them. RESET restarts a slot under a new *generation* number. SPEC.md 1 defines the

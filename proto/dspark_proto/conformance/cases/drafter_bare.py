@@ -1,8 +1,8 @@
 """Conformance cases (family BAR) for drafters that offer the capability BARE_TOKENS. Spec: SPEC.md 7.12.
 
-A CONTEXT message normally carries the target's hidden states (*taps*) for a run of positions, which are its *rows*. A
-*bare* CONTEXT carries only their token ids, and uses no flow-control *credit*. All cases but the last are skipped for a
-drafter without the capability.
+A CONTEXT message normally carries taps for a run of positions, which are its *rows*. A *bare* CONTEXT carries only
+their token ids, and uses no flow-control *credit*. All cases but the last are skipped for a drafter without the
+capability.
 
 Each case gives its number, title, requirement, and the bug that it would catch. `harness` plays the verifier.
 """

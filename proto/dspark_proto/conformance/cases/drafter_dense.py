@@ -1,8 +1,8 @@
 """Conformance cases (families ROW, OPN and HEL) for drafters that offer dense rows. Spec: SPEC.md 6, 7.1, 7.5.
 
-A *row* is the distribution that one draft was drawn from. A sparse row lists only the top tokens, up to the *support*.
-A *dense* row has a value for every token of the vocabulary, and needs the capability DENSE_ROWS on both sides. All
-cases but the last two are skipped for a drafter without it.
+A sparse row lists only the top tokens, up to the *support*. A *dense* row has a value for every token of the
+vocabulary, and needs the capability DENSE_ROWS on both sides. All cases but the last two are skipped for a drafter
+without it.
 
 Each case gives its number, title, requirement, and the bug that it would catch. `harness` plays the verifier.
 """

@@ -2,8 +2,8 @@
 
 Each draft's random number follows from a `DrawKey`: the seed, position, round, number of generations (slot resets)
 since OPEN, and `choice`, which is the index among a request's n completions (SPEC.md 10). The reply includes each
-draft's distribution (*row*), so the harness can repeat the draw. A row with a single entry proves nothing, so these
-cases need the acceptance rule `Lane.RATIO`, which is rejection sampling.
+draft's row, so the harness can repeat the draw. A row with a single entry proves nothing, so these cases need the
+acceptance rule `Lane.RATIO`, which is rejection sampling.
 
 Each case gives its number, title, requirement, and the bug that it would catch. `harness` plays the verifier.
 """

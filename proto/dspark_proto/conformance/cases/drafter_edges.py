@@ -1,8 +1,8 @@
 """Conformance cases for a drafter's edge cases: frames to which two rules could apply, and extreme numbers.
 
-A frame's *key* is its slot, the slot's *generation*, which rises with each reset, and its round. An *epoch* identifies
-a process. The families are CTX (context), GEN (generations), HEL (handshake), LIV (liveness), OPN (OPEN), STP (STEP)
-and VER (versions). Spec: SPEC.md 6 to 8, 11, 12, 16.
+A frame's *key* is its slot, the slot's *generation*, which rises with each reset, and its round. The families are CTX
+(context), GEN (generations), HEL (handshake), LIV (liveness), OPN (OPEN), STP (STEP) and VER (versions). Spec: SPEC.md
+6 to 8, 11, 12, 16.
 
 Each case gives its number, title, requirement, and the bug that it would catch. `harness` plays the verifier.
 """

@@ -2,8 +2,7 @@
 
 The verifier's HELLO has its *capacities* (limits such as slots and draft depth), `compat` (the model identities that
 must match), and an *epoch* and *serial* that identify its process and this attempt. The drafter answers with REJECT, or
-with ACCEPT and the minimum of each capacity. *Taps* are the target's hidden states. Versions are written as 0xMMmm, so
-0x0201 is 2.1.
+with ACCEPT and the minimum of each capacity. Versions are written as 0xMMmm, so 0x0201 is 2.1.
 
 Each case gives its number, title, requirement, and the bug that it would catch. `harness` plays the verifier.
 """

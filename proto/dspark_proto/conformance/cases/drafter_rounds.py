@@ -1,10 +1,9 @@
 """Conformance cases for a drafter's rounds. Spec: SPEC.md 7.4 to 7.7, 10.
 
-In a *round*, a STEP item (family STP) asks for `depth` drafts after the *anchor*, the last committed token. It brings
-the target's hidden states (*taps*) for the new positions, and may commit the previous round (CMT). The reply has one
-*row* per draft (ROW), which is the distribution that it was drawn from (RNG). A *lane* is an acceptance rule, and a
-*key* is a slot, its generation and a round. `accept=n` commits n drafts of the previous round (at most its
-depth), and None commits nothing.
+In a round, a STEP item (family STP) asks for `depth` drafts after the anchor. It brings taps for the new positions, and
+may commit the previous round (CMT). The reply has one *row* per draft (ROW), which is the distribution that it was
+drawn from (RNG). A *key* is a slot, its generation and a round. `accept=n` commits n drafts of the previous round (at
+most its depth), and None commits nothing.
 
 Each case gives its number, title, requirement, and the bug that it would catch. `harness` plays the verifier.
 """

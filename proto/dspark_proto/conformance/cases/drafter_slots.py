@@ -1,9 +1,8 @@
 """Conformance cases for the life cycle of a drafter's slots. Spec: SPEC.md 7.1 to 7.3, 7.8, 11.
 
-OPEN (family OPN) leases a *slot* to a *session*, which is one request. CONTEXT (CTX) fills it with one *row* of the
-target's hidden states (*taps*) per position, within a flow-control *credit*. OPEN, RESET, CANCEL and CLOSE each start a
-new *generation* of the slot (GEN), which makes older frames stale. A *lane* is an acceptance rule, and the *support* is
-the most entries of a draft distribution.
+OPEN (family OPN) leases a slot to a session. CONTEXT (CTX) fills it with one *row* of taps per position, within a
+flow-control *credit*. OPEN, RESET, CANCEL and CLOSE each start a new *generation* of the slot (GEN), which makes older
+frames stale.
 
 Each case gives its number, title, requirement, and the bug that it would catch. `harness` plays the verifier.
 """

@@ -1,9 +1,8 @@
 """Conformance cases for wire version 2.1, in which a drafter may read token ids only. Spec: SPEC.md 7.10.
 
-Family TOK is for drafters without *taps* (the target's hidden states), and VER for what 2.1 asks of drafters with
-taps. Without taps, the `tap_*` fields count tokens. A *digest* is a running hash of the committed tokens, which starts
-from a *scope*, the salt of the prefix cache. A *filler* is a padding row after a drafter has stopped early. HELLO's
-field `compat` holds the model identities that both sides must share.
+Family TOK is for drafters without taps, and VER for what 2.1 asks of drafters with taps. Without taps, the `tap_*`
+fields count tokens. A *digest* is a running hash of the committed tokens, which starts from a *scope*, the salt of the
+prefix cache. HELLO's field `compat` holds the model identities that both sides must share.
 
 Each case gives its number, title, requirement, and the bug that it would catch. `harness` plays the verifier.
 """

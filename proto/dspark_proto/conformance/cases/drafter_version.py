@@ -1,8 +1,8 @@
 """Conformance cases (family VER) for drafters that speak wire version 1 as well as 2. Spec: SPEC.md 6, 7.9, 16.
 
-Version 1 allows only the greedy *lane* (acceptance rule). Its replies hold a 16-byte *record* with each drafted token,
-and no distributions (*rows*). HELLO's field `compat` holds the model identities that both sides must share. These cases
-are skipped unless the drafter's facts file, which describes it to the harness, declares version 1.
+Version 1 allows only the greedy lane. Its replies hold a 16-byte *record* with each drafted token, and no rows. HELLO's
+field `compat` holds the model identities that both sides must share. These cases are skipped unless the drafter's facts
+file, which describes it to the harness, declares version 1.
 
 Each case gives its number, title, requirement, and the bug that it would catch. `harness` plays the verifier.
 """

@@ -1,8 +1,7 @@
 """Conformance cases (family ROW) for how a verifier validates dense rows. Spec: SPEC.md 7.5, 7.6.
 
-A *row* is the distribution that one draft was drawn from, as integer *counts* that add up to 2^24. A *dense* row has a
-count for every token, and is asked for with a *support* (entries per row) of 0. A reply is ROW frames and a COMPLETION.
-Each case corrupts one thing in it. A verifier that never asks for dense rows is skipped.
+A *dense* row has a count for every token, and is asked for with a *support* (entries per row) of 0. A reply is ROW
+frames and a COMPLETION. Each case corrupts one thing in it. A verifier that never asks for dense rows is skipped.
 
 Each case gives its number, title, requirement, and the bug that it would catch. `harness` plays the drafter, and fails
 the case on any invalid frame. `harness.drafter` is the simulated drafter process, and `harness.wire` sends raw frames.

@@ -1,9 +1,9 @@
 """Conformance cases for a verifier over the life of a connection. Spec: SPEC.md 3, 6 to 8, 11, 12.
 
-In a *round*, the verifier's STEP asks for drafts after the *anchor*, its last committed token. A slot starts a new
-*generation* after it has failed. *Credit* limits the context rows that the verifier may send, and an *epoch* identifies
-a process. The families are STP (STEP), CTX (context), CMT (commits), GEN (generations), TMO (timeouts), BUF (reply
-buffers, or *staging*), LIV (liveness), PFX (frame prefix), VER (versions) and TRN (transport).
+In a round, the verifier's STEP asks for drafts after the anchor. A slot starts a new *generation* after it has failed.
+*Credit* limits the context rows that the verifier may send. The families are STP (STEP), CTX (context), CMT (commits),
+GEN (generations), TMO (timeouts), BUF (reply buffers, or *staging*), LIV (liveness), PFX (frame prefix), VER (versions)
+and TRN (transport).
 
 Each case gives its number, title, requirement, and the bug that it would catch. `harness` plays the drafter, and fails
 the case on any invalid frame. `harness.drafter` is the simulated drafter process, and `harness.wire` sends raw frames.

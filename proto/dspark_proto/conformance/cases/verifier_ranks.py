@@ -1,9 +1,8 @@
 """Conformance cases (family TPR) which check that a verifier's tensor-parallel ranks act as one peer.
 
 The ranks coordinate outside the wire protocol (SPEC.md 2), so the harness cannot make one rank disagree. It can only
-detect duplicates: a second HELLO (the handshake), or a round that several ranks each ask for, commit or reset.
-A STEP *item* asks for one round of drafts after the *anchor*, the last committed token of the request in a slot.
-A *commit* reports how many were accepted. A slot's *generation* is a counter that rises when its state is discarded.
+detect duplicates: a second HELLO (the handshake), or a round that several ranks each ask for, commit or reset. A STEP
+*item* asks for one round of drafts after the anchor. A *commit* reports how many were accepted.
 
 Each case gives its number, title, requirement, and the bug that it would catch. `harness` plays the drafter, and fails
 the case on any invalid frame. `harness.drafter` is the simulated drafter process, and `harness.wire` sends raw frames.

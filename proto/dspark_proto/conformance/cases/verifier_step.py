@@ -1,6 +1,6 @@
 """Conformance cases (family STP) for what ends a verifier's round, and what must not. Spec: SPEC.md 3.3, 7.4, 12.
 
-In a *round*, the verifier's STEP asks for drafts and awaits the reply until a deadline. An ERROR names a round by its
+In a round, the verifier's STEP asks for drafts and awaits the reply until a deadline. An ERROR names a round by its
 *key* (slot, generation, round), and its *scope* says how much it ends. A failed slot starts a new generation. These
 cases send such errors, fail one slot beside another, and reply late.
 

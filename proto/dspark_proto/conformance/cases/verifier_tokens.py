@@ -1,8 +1,7 @@
 """Conformance cases (family TOK) for verifiers that send token ids in place of hidden states. Spec: SPEC.md 7.10.
 
-This needs wire version 2.1. A verifier whose HELLO names *taps* (hidden states) is skipped. A *digest* is a running
-hash of the committed tokens, which starts from a *scope*, the salt of the prefix cache. A *filler* is a padding row
-after a drafter has stopped early.
+This needs wire version 2.1. A verifier whose HELLO names taps is skipped. A *digest* is a running hash of the committed
+tokens, which starts from a *scope*, the salt of the prefix cache.
 
 Each case gives its number, title, requirement, and the bug that it would catch. `harness` plays the drafter, and fails
 the case on any invalid frame. `harness.drafter` is the simulated drafter process, and `harness.wire` sends raw frames.

@@ -1,8 +1,8 @@
 """Conformance cases (family VER) for verifiers that can fall back to wire version 1. Spec: SPEC.md 6, 7.9, 16.
 
-Version 1 allows only the greedy *lane* (acceptance rule). Its replies hold a 16-byte *record* with each drafted token,
-and no distributions. A verifier may ask for it only after a REJECT with BAD_VERSION. All cases but two are skipped for
-a verifier without version 1.
+Version 1 allows only the greedy lane. Its replies hold a 16-byte *record* with each drafted token, and no
+distributions. A verifier may ask for it only after a REJECT with BAD_VERSION. All cases but two are skipped for a
+verifier without version 1.
 
 Each case gives its number, title, requirement, and the bug that it would catch. `harness` plays the drafter, and fails
 the case on any invalid frame. `harness.drafter` is the simulated drafter process, and `harness.wire` sends raw frames.

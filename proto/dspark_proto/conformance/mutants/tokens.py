@@ -2,7 +2,7 @@
 
 Version 2.1 serves draft models, and adds four things:
 
-- CONTEXT and STEP may carry token ids instead of the target's hidden states (taps).
+- CONTEXT and STEP may carry token ids instead of taps.
 - A *scope*, in the start digest of OPEN and RESET, says which requests may share cached prefixes.
 - A drafter that stops early pads its reply with *fillers*: one-hot drafts with a confidence of 0.
 - A drafter may work ahead between rounds, if that does not change its replies.

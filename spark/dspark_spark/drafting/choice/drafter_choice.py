@@ -1,8 +1,7 @@
 """Applies the choice between the server's local drafter and remote drafters to a pool of workers.
 
 `rules` makes that choice from measured times. This module passes the measurements on, marks the chosen workers as used,
-and explains the choice in each worker's status. A local worker's `place` is "own". A *lease* is one request's claim on
-a slot of a draft worker.
+and explains the choice in each worker's status. A local worker's `place` is "own".
 """
 
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,6 @@
 """Decides whether the local drafter or remote machines draft, and whether the local drafter may be stopped.
 
 A remote drafter frees the server's memory and cores, but a slow machine or network can make decoding slower.
-A *round* is one request for draft tokens, and a *step* is one forward pass of the target.
 
 A remote machine goes through these phases:
 

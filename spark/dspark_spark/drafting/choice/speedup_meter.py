@@ -1,8 +1,7 @@
 """Tracks a remote drafter's speedup over the local drafter, and logs it once it is precise.
 
-The speedup covers the remote machine's last 1,024 steps, including steps without its drafts. A *step* is one decode
-pass of the target. The *baseline* is a sample of steps with the local drafter. Only steps whose numbers of requests
-agree within a power of two are compared.
+The speedup covers the remote machine's last 1,024 steps, including steps without its drafts. The *baseline* is a sample
+of steps with the local drafter. Only steps whose numbers of requests agree within a power of two are compared.
 """
 
 import logging

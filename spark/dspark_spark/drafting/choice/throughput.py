@@ -9,8 +9,6 @@ their speeds is therefore off by about 0.15. Both sources of that noise are remo
 - **The machine.** A step's time is normalised by the speed of the target's passes around it. That cancels drift in the
   machine's speed and the effect of context length, but keeps the cost of verifying more drafts.
 
-A *step* is one decode pass of the target. A *confidence* is the drafter's estimate that a draft token will be accepted.
-
 A slowdown of the target's passes by the drafter itself looks like drift here, and `interference` estimates it.
 """
 

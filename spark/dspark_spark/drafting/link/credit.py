@@ -1,8 +1,7 @@
 """Sends requests' contexts to a draft worker as fast as flow control allows, and notices when that stalls.
 
-A *lease* is one request's claim on a slot of a draft worker. Its *context* is its tokens and its *taps*, the target's
-hidden states that the drafter reads, with one *row* per position. *Credit* is the number of rows that the worker allows
-to be sent. Words in capitals are messages of `proto/SPEC.md`.
+A lease's context is its tokens and its taps, with one *row* per position. *Credit* is the number of rows that the
+worker allows to be sent. Words in capitals are messages of `proto/SPEC.md`.
 
 A *bare* row is a token without taps. A worker that accepts them gets the whole text, and taps only where it needs them.
 

@@ -2,7 +2,7 @@
 
 That state machine is the *connection*. The other parts of the *link* to the worker handle the events:
 
-- `handshake` opens the link. The worker's *epoch* identifies its process.
+- `handshake` opens the link.
 - `slots` knows which request has which slot of the worker. A slot that is *lost* must be reset.
 - `rounds` awaits the *proposals*, which are the draft tokens that answer a STEP message.
 - `credit` is the flow control for context, and `liveness` sends PINGs.

@@ -1,7 +1,7 @@
 """Logs what happens to the connection (*link*) to a draft worker: one line per event, with the address and the cause.
 
 A lost worker costs only speed, so the log is where an operator notices it. A successful *round*, which is one request
-for draft tokens, logs nothing. HELLO is the handshake's first message, and an *epoch* identifies a worker process.
+for draft tokens, logs nothing. HELLO is the handshake's first message.
 """
 
 import logging

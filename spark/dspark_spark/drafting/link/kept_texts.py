@@ -1,8 +1,7 @@
 """Predicts which texts a worker's MTP head has in its KV cache, so that the next chat turn need not resend their taps.
 
-*Taps* are the target's hidden states that the head reads, and a *lease* is one request on the worker. The prediction
-can be wrong: a worker caches one text for each of its slots, and other verifiers may use those too. The worker then
-fails one round, and gets all taps.
+The prediction can be wrong: a worker caches one text for each of its slots, and other verifiers may use those too. The
+worker then fails one round, and gets all taps.
 """
 
 from typing import NamedTuple

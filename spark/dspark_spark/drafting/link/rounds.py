@@ -1,8 +1,8 @@
 """Tracks a link's rounds in flight: sends each STEP, and records each proposal as ready or discarded.
 
-A *link* is the connection to one draft worker, and a *lease* is a request's claim on a slot there. In a *round*, a STEP
-message asks for the next draft tokens of several leases, and each gets a *proposal* in reply. A lease has one slot
-number in the engine (`slot`), and another on the connection (`wire_slot`).
+A *link* is the connection to one draft worker. In a round, a STEP message asks for the next draft tokens of several
+leases, and each gets a *proposal* in reply. A lease has one slot number in the engine (`slot`), and another on the
+connection (`wire_slot`).
 
 Invariants:
 - Every awaited proposal either becomes ready, or counts once in `discards`.

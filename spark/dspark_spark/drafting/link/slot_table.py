@@ -1,13 +1,12 @@
 """Assigns a draft worker's slots to requests, and resets a slot after a failed round.
 
-A *lease* is one request's claim on a slot of a draft worker. The engine names a request by the engine's slot number. On
-the connection (the *wire*), each lease takes the lowest free slot, so that a worker with fewer slots than the engine is
-fully used. A lease that finds no free slot waits, and a lease that the worker's protocol version cannot serve stays
-closed. Such a request decodes without drafts.
+The engine names a request by the engine's slot number. On the connection (the *wire*), each lease takes the lowest free
+slot, so that a worker with fewer slots than the engine is fully used. A lease that finds no free slot waits, and a
+lease that the worker's protocol version cannot serve stays closed. Such a request decodes without drafts.
 
-A *round* is a request for draft tokens. If it is late or fails, only its slot is *lost*: the slot gets a new generation
-number, and the worker gets the request's context again. That happens at once the first time, and then after a growing
-pause, so that a slow worker does not cost a deadline per token.
+If a round is late or fails, only its slot is *lost*: the slot gets a new generation number, and the worker gets the
+request's context again. That happens at once the first time, and then after a growing pause, so that a slow worker does
+not cost a deadline per token.
 
 Other verifiers may share the worker. While its PONG reports it as full, no lease is opened, so no context is sent.
 """

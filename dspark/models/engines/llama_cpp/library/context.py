@@ -3,7 +3,7 @@
 The terms are llama.cpp's. A cell is the KV entry of one position, and a sequence is the set of cells of one text.
 Several sequences can share a cell.
 
-Logits and *taps* (hidden states for a drafter) are views of the library's memory, valid until the next forward pass.
+Logits and taps are views of the library's memory, valid until the next forward pass.
 """
 
 import ctypes

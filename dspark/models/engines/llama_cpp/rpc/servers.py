@@ -1,7 +1,6 @@
 """The registry of the llama.cpp RPC servers to which this process offloads layers, with one `RpcProxy` for each.
 
-A server has the name that the option `rpc` gives it. That is either HOST:PORT, or the name of a *lender*: a paired
-machine that runs `dspark join --lend`.
+A server has the name that the option `rpc` gives it. That is either HOST:PORT, or the name of a lender.
 """
 
 import logging
