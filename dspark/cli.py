@@ -1,11 +1,9 @@
 """The entry point of the `dspark` command, and of `python -m dspark.cli`, through which child processes start."""
 
-import atexit
 import gc
 import os
 import signal
 import sys
-from collections.abc import Callable
 
 
 def _leave_pid_1() -> None:
@@ -18,17 +16,6 @@ def _leave_pid_1() -> None:
     signal.signal(signal.SIGTERM, handler)
 
 
-def _run_without_teardown(command: Callable[[], None]) -> None:
-    """Run a command, and after a success skip the interpreter's slow teardown, for which `dspark run` would wait."""
-    atexit.register(os._exit, 0)  # it runs after the handlers that the command registers
-    try:
-        command()
-    except BaseException as ending:
-        if not isinstance(ending, SystemExit) or ending.code:
-            atexit.unregister(os._exit)
-        raise
-
-
 def main() -> None:
     """Import the command line and run it."""
     # The variable, from `dspark.system.init_process`, means that the child of PID 1 has called exec to get here again.
@@ -38,16 +25,17 @@ def main() -> None:
     handler = signal.getsignal(signal.SIGINT)
     if handler is signal.default_int_handler:
         signal.signal(signal.SIGINT, signal.SIG_DFL)
-    # By default, importing numpy makes an OpenBLAS thread spin on every other core for 2**28 cycles.
-    os.environ.setdefault("OPENBLAS_THREAD_TIMEOUT", "18")
     # Imports leave little garbage, so collecting during them would only add a tenth to their time.
     gc.disable()
     from dspark.app.instances import head_start
-    from dspark.process.children import link
+    from dspark.process.children import link, quick_process
 
+    quick_process.limit_blas_spinning()
     link.connect()
     if sys.argv[1:2] == ["run"]:  # its server can import while this process does
         head_start.begin_server()
+    elif sys.argv[1:2] == ["run-batch"] and not any(word.startswith("--url") for word in sys.argv):
+        head_start.begin_engine()
     from dspark.app import cli
     from dspark.process.memory import garbage
 
@@ -58,7 +46,7 @@ def main() -> None:
     gc.enable()
     signal.signal(signal.SIGINT, handler)
     if sys.argv[1:2] == ["serve"] and "--single-answer" in sys.argv:
-        _run_without_teardown(cli.main)
+        quick_process.run_without_teardown(cli.main)
     else:
         cli.main()
 

@@ -13,7 +13,6 @@ import itertools
 import json
 import os
 import queue
-import subprocess
 import sys
 import threading
 import time
@@ -24,8 +23,9 @@ from dataclasses import asdict, dataclass
 from http import HTTPStatus
 from typing import Any
 
+from dspark.app.instances import head_start
 from dspark.app.options import file_options
-from dspark.process.children import child_processes, handover
+from dspark.process.children import handover
 from dspark.system.processes import SIGNAL_POLL_INTERVAL_S
 
 MAX_CHOICES_IN_FLIGHT = 128
@@ -93,11 +93,14 @@ class EngineClient:
         self._outgoing: queue.SimpleQueue[str | None] = queue.SimpleQueue()  # None ends the writing thread
         self._incoming: queue.SimpleQueue[dict[str, Any]] = queue.SimpleQueue()
         encoded_options = encode({**options, "parent_pid": self._owner_pid})
-        command = child_processes.module_command("dspark.offline.engine_process", encoded_options)
         files = file_options.collect_for_keywords(options)
-        self._child = handover.start_child(
-            command, files, stdin=subprocess.PIPE, on_output=self._receive_reply, on_log=self._relay_log
-        )
+        self._child = head_start.start_engine()
+        self._child.on_output = self._receive_reply
+        for line in list(self._child.tail):  # a process that has started early may have failed in its imports
+            self._relay_log(line)
+        self._child.on_log = self._relay_log
+        handover.send(self._child, files)
+        self._outgoing.put(encoded_options)
         threading.Thread(target=self._write_messages, name="dspark-llm", daemon=True).start()
 
     @property

@@ -1,11 +1,13 @@
 """The engine process behind the Python API's `LLM`: `dspark serve`, with pipes in place of its port.
 
-    python -m dspark.offline.engine_process OPTIONS_AS_JSON
+    python -m dspark.offline.engine_process
 
 Requests go through the HTTP server's own ASGI application, so validation, defaults and results cannot differ from those
 over HTTP. Each message is a line of JSON, in which `body` is the text of an HTTP body:
 
-- Standard input receives the fields of `engine_client.InProcessRequest` with an `id`, and `{"cancel": [ids]}`.
+- Standard input begins with the settings files of `handover`, and a line with the options of `dspark serve`. They are
+  no arguments, so that the process can start before its parent knows them.
+- It then receives the fields of `engine_client.InProcessRequest` with an `id`, and `{"cancel": [ids]}`.
 - Standard output sends `{"id", "status", "body", "ignored", "identity"}`, where `ignored` names the fields that had no
   effect, and `identity` the model. It also sends `{"ready": true}`, unless that goes through `link`, the usual channel
   from a child to its parent.
@@ -33,7 +35,7 @@ from dspark.app import cli
 from dspark.app.options import aliases, command_line
 from dspark.errors import UserError
 from dspark.models import identity
-from dspark.process.children import child_processes, handover, link
+from dspark.process.children import child_processes, handover, link, quick_process
 from dspark.process.health import event_loop_watch
 
 if TYPE_CHECKING:
@@ -49,12 +51,16 @@ _BUSY_CODES = ("server_busy", "rate_limit_exceeded")
 
 
 class PipeTransport:
-    """The engine's end of the pipes. It takes over standard input and output, and sends all printing to the log."""
+    """The engine's end of the pipes. It takes over standard input and output, and sends all printing to the log.
+
+    The constructor waits for the `options`, and raises ValueError if the input ends instead.
+    """
 
     def __init__(self) -> None:
         input_descriptor, output_descriptor = child_processes.take_over_pipes()
         self._requests = os.fdopen(input_descriptor, encoding="utf-8")
         self._replies = os.fdopen(output_descriptor, "w", encoding="utf-8")
+        self.options: dict[str, Any] = json.loads(self._requests.readline())
         self._inbox: queue.SimpleQueue[dict[str, Any]] = queue.SimpleQueue()
         """The messages that are not dispatched yet. They wait here while a group of ranks restarts."""
         self._schedule_dispatch: Callable[[], object] = lambda: None
@@ -67,11 +73,14 @@ class PipeTransport:
     def serve(self, app: ASGIApp, is_alive: Callable[[], bool], on_signal: Callable[[], None]) -> None:
         """Answer requests until SIGTERM, or until `is_alive` returns False."""
         is_stopping = False
+        stop_requested = asyncio.Event()
 
         def stop(number: int, frame: object) -> None:
             nonlocal is_stopping
             is_stopping = True
             on_signal()
+            with suppress(RuntimeError):  # no loop is running
+                asyncio.get_running_loop().call_soon_threadsafe(stop_requested.set)
 
         async def run() -> None:
             loop = asyncio.get_running_loop()
@@ -82,7 +91,8 @@ class PipeTransport:
             self._dispatch(app)
             with event_loop_watch.exiting_if_hung():
                 while is_alive() and not is_stopping:
-                    await asyncio.sleep(POLL_INTERVAL_S)
+                    with suppress(TimeoutError):
+                        await asyncio.wait_for(stop_requested.wait(), POLL_INTERVAL_S)
             self._schedule_dispatch = lambda: None
             if self._running and not is_stopping:
                 await asyncio.wait(list(self._running.values()), timeout=LAST_REPLIES_S)
@@ -220,12 +230,16 @@ def to_arguments(options: Mapping[str, Any]) -> list[str]:
 
 
 def main() -> None:
+    quick_process.limit_blas_spinning()
     link.connect()
-    handover.receive()
-    transport = PipeTransport()
-    sys.argv[1:] = ["serve", *to_arguments(json.loads(sys.argv[1]))]
+    try:
+        handover.receive_from()
+        transport = PipeTransport()
+    except UserError, ValueError:  # the parent was killed
+        raise SystemExit(1) from None
+    sys.argv[1:] = ["serve", *to_arguments(transport.options)]
     signal.signal(signal.SIGTERM, signal.SIG_DFL)  # the caller may ignore it, and a child inherits that
-    cli.main(transport.serve)
+    quick_process.run_without_teardown(lambda: cli.main(transport.serve))
 
 
 if __name__ == "__main__":

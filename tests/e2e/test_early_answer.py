@@ -1,7 +1,7 @@
 """The server of a single question answers before it loads its drafter, and any other server starts its worker early."""
 
 import subprocess
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 
 import httpx
 import psutil
@@ -9,6 +9,7 @@ import pytest
 
 from dspark import system
 from dspark.app.instances import children, head_start
+from dspark.offline.engine_client import EngineClient
 from dspark_spark.monitoring import pool_view
 
 pytestmark = pytest.mark.system
@@ -102,3 +103,24 @@ def test_a_child_that_never_gets_its_arguments_exits_silently(command):
         [*command, head_start.ARGUMENTS_FOLLOW], input="", capture_output=True, text=True, timeout=120
     )
     assert (result.returncode, result.stdout, result.stderr) == (1, "", "")
+
+
+def test_an_early_engine_that_never_gets_its_options_exits_silently():
+    engine = head_start.start_engine()
+    engine.close_input()
+    assert engine.wait(120)
+    assert (engine.process.returncode, list(engine.tail)) == (1, [])
+
+
+@pytest.mark.skipif(not system.IS_POSIX, reason="no child starts early on Windows")
+def test_an_early_engine_answers_and_ends_cleanly_with_its_worker(packed_pair):
+    earlier_children = set(psutil.Process().children())
+    head_start.begin_engine()
+    early_children = set(psutil.Process().children()) - earlier_children
+    options = {"model": packed_pair.target, "drafter": packed_pair.drafter, "threads": 1, "join_listen": "off"}
+    with closing(EngineClient(options, quiet=True)) as client:
+        assert set(psutil.Process().children()) - earlier_children == early_children
+        assert client.call("/v1/chat/completions", QUESTION)["choices"]
+        (worker,) = early_children.pop().children()
+    assert client.exit_status == 0
+    assert not worker.is_running()

@@ -1,9 +1,9 @@
 """Starts child processes early, so that each imports its modules while its parent is still busy.
 
-There are two such children: the `dspark serve` that `dspark run` starts for itself, and the `dspark worker` that runs a
-server's drafter. Their parents know their arguments only later: after their own imports, or after planning the memory.
-So each child starts without arguments, and reads them from its standard input after its imports. It has no effect until
-then, and exits if that pipe closes instead.
+There are three such children: the `dspark serve` that `dspark run` starts for itself, the engine process of
+`dspark run-batch`, and the `dspark worker` that runs a server's drafter. Their parents know their arguments only later:
+after their own imports, or after planning the memory. So each child starts without arguments, and reads them from its
+standard input after its imports. It has no effect until then, and exits if that pipe closes instead.
 """
 
 import atexit
@@ -28,6 +28,8 @@ _MODULES_BY_COMMAND = {
 """What each kind of child imports before it waits for its arguments."""
 _waiting_servers: list[Child] = []
 """The server that waits for its arguments, if there is one."""
+_waiting_engines: list[Child] = []
+"""The engine process that waits for its options, if there is one."""
 _waiting_workers: list[tuple[Child, Mapping[str, str]]] = []
 """The waiting worker, if there is one, with its environment."""
 
@@ -46,6 +48,22 @@ def begin_server() -> None:
 
         if registry.running():
             cancel()
+
+
+def begin_engine() -> None:
+    """Start a waiting engine process for `start_engine`. Like `begin_server`, this does nothing on Windows."""
+    if system.IS_POSIX:
+        with suppress(OSError):
+            _waiting_engines.append(start_engine())
+            atexit.register(cancel)
+
+
+def start_engine() -> Child:
+    """Return a process of `dspark.offline.engine_process` without options yet: the waiting child, or else a new one."""
+    if _waiting_engines:
+        return _waiting_engines.pop()
+    command = child_processes.module_command("dspark.offline.engine_process")
+    return Child(command, stdin=subprocess.PIPE, on_output=lambda line: None, on_log=lambda line: None)
 
 
 def worker_command(*arguments: str) -> list[str]:
@@ -68,8 +86,9 @@ def begin_worker(environment: Mapping[str, str]) -> None:
 
 def cancel() -> None:
     """End the waiting child, if there is one."""
-    while _waiting_servers:
-        _end(_waiting_servers.pop())
+    for children in (_waiting_servers, _waiting_engines):
+        while children:
+            _end(children.pop())
     while _waiting_workers:
         worker, _ = _waiting_workers.pop()
         _end(worker)

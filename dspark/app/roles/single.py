@@ -1,7 +1,6 @@
 """Starts a server of one model, in steps that the roles of `dspark serve` combine. `dspark spark` uses some too.
 
-`request` is the parsed command line, and `request.place` is this process's rank. A *paired machine*, or *guest*, runs
-`dspark join` to draft or to compute a part of the target.
+`request` is the parsed command line, and `request.place` is this process's rank.
 """
 
 from contextlib import ExitStack, nullcontext, suppress
@@ -166,7 +165,7 @@ class ServerStartup:
             scheme=QUICKEST_SCHEME,
             with_secret=QUICKEST_SCHEME != PLAIN_IPC,  # a Unix socket checks the peer's user instead
             remembering=options.remembering,
-            drains=not options.single_answer,
+            drains=not (options.single_answer or self.endpoint.transport),  # a parent waits for the end
         ) as local_workers:
             sampling_defaults = read_sampling_defaults(resolved_model, self.endpoint.http)
             verifier = VerifierRunner(

@@ -11,7 +11,7 @@ import typer
 from typer import Option
 
 from dspark.app import console
-from dspark.errors import UserError
+from dspark.errors import CommandFailedExit, UserError
 from dspark.process.access.api_keys import key_to_send
 from dspark.startup.settings.common import complete_model
 
@@ -101,4 +101,6 @@ def _start_engine(model: str | None, config: Path | None) -> Iterator[EngineClie
             if engine.exit_status is None:
                 raise
             # The engine's log, which is on standard error already, has the cause.
-            raise SystemExit(2 if isinstance(error, ValueError) else "dspark: the engine has ended") from None
+            if isinstance(error, ValueError):
+                raise SystemExit(2) from None
+            raise CommandFailedExit("the engine has ended") from None

@@ -36,6 +36,14 @@ def start_child(command: Sequence[str], files: Mapping[str, SettingsFile], **opt
     keeps_input = options.pop("stdin", None) == subprocess.PIPE
     environment = {**options.pop("env", os.environ), VARIABLE: str(_STANDARD_INPUT)}
     child = Child(command, stdin=subprocess.PIPE, env=environment, **options)
+    send(child, files)
+    if not keeps_input:
+        child.close_input()
+    return child
+
+
+def send(child: Child, files: Mapping[str, SettingsFile]) -> None:
+    """Write `files` to the pipe that is a child's standard input. They must be the first bytes there."""
     standard_input = child.process.stdin
     assert standard_input is not None
     try:
@@ -45,9 +53,6 @@ def start_child(command: Sequence[str], files: Mapping[str, SettingsFile], **opt
     except BaseException:
         child.stop(timeout_s=0)
         raise
-    if not keeps_input:
-        standard_input.close()
-    return child
 
 
 def replace_process(command: list[str], environment: Mapping[str, str]) -> None:
@@ -67,9 +72,12 @@ def replace_process(command: list[str], environment: Mapping[str, str]) -> None:
 
 def receive() -> None:
     """Inherit the parent's files, if it sends any. Call this before standard input is used. Raises UserError."""
-    if VARIABLE not in os.environ:
-        return
-    descriptor = int(os.environ.pop(VARIABLE))
+    if VARIABLE in os.environ:
+        receive_from(int(os.environ.pop(VARIABLE)))
+
+
+def receive_from(descriptor: int = _STANDARD_INPUT) -> None:
+    """Inherit the files that the parent writes to this descriptor. Raises UserError."""
     size_bytes = int(_read_exactly(descriptor, _LENGTH_DIGITS))
     files = {
         path: SettingsFile(base64.b64decode(content), is_regular, exposure)
