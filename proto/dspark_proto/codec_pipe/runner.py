@@ -51,7 +51,7 @@ class Judgement:
     detail: str = ""
     stderr: str = ""
     was_asked: bool = True
-    """False if the codec had failed for good on an earlier case."""
+    """Whether the codec got the case, which it does not once it has failed for good."""
 
     def __str__(self) -> str:
         return "\n    stderr: ".join([self._headline(), *self.stderr.splitlines()])
