@@ -10,25 +10,7 @@ from typing import Any
 from dspark.errors import UserError
 
 COMMANDS = ("prove", "fuzz", "sim", "chaos")
-BENCHMARKS = (
-    "answers",
-    "compute",
-    "deepseek-v4",
-    "device",
-    "features",
-    "jobs",
-    "load",
-    "long-context",
-    "peers",
-    "perplexity",
-    "plot",
-    "prefixes",
-    "ranks",
-    "step",
-    "vllm",
-    "vllm-memory",
-    "wire",
-)
+BENCHMARKS = ("device", "jobs", "perplexity", "ranks")
 """The subcommands that the laboratory adds to `dspark bench`."""
 _ENTRY_POINT_GROUP = "dspark.laboratory"
 

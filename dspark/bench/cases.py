@@ -13,7 +13,7 @@ Details:
 - All prompt sets but `self` are model-written. Only the set `thoughts` is sent with `enable_thinking`.
 - For the set `edit`, an extra arm sends the text to be edited as OpenAI's `prediction`.
 - A `prefill` case concatenates the set's prompts, and its rates count prompt tokens.
-- The cached chat is made of Python's help texts. `dspark bench plot` draws the `behind` cases of a saved run.
+- The cached chat is made of Python's help texts.
 - The `chat` cases send dspark's `temperature`, `top_k`, `top_p` and `min_p` to every engine, and apply no penalty.
 - An `agent` case reads another module of Python's standard library in each repetition. Its rate includes the prefill.
 """
@@ -62,7 +62,6 @@ class BenchCase:
         answered: whether that prompt also gets a whole answer, whose speed shows what a long context costs.
         alone: whether the target runs without drafts.
         prompt_set: the name of a set that overrides the run's prompts.
-        requests: the number of requests per repetition, if each stream sends several.
         seeded: whether requests use the number of the repetition as their seed.
         history: the length in tokens of a chat that each prompt continues, and that stays in the prefix cache.
         about: whether the prompts ask about that chat.
@@ -76,7 +75,6 @@ class BenchCase:
     prefill: int = 0
     alone: bool = False
     prompt_set: str | None = None
-    requests: int | None = None
     seeded: bool = False
     answered: bool = False
     history: int | None = None
@@ -210,10 +208,9 @@ class BenchPrompts:
             ]
             answer_tokens = self._max_tokens if case.answered else self._prefill_answer_tokens
             return [BenchRequest(excerpt, answer_tokens, case.temperature, ignore_eos=True)]
-        request_count = case.requests or case.streams
         seed = repetition if case.seeded else None
         chosen_texts = [
-            texts[number % len(texts)] for number in range(repetition * request_count, (repetition + 1) * request_count)
+            texts[number % len(texts)] for number in range(repetition * case.streams, (repetition + 1) * case.streams)
         ]
         requests = [
             BenchRequest(self._tokens(text), self._max_tokens, case.temperature, self._ignore_eos, text, seed)

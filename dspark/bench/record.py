@@ -26,7 +26,7 @@ class Repetition:
 
     `rate` is tokens per second from sending to the end; in a prefill case it is prompt tokens over TTFT. `ttft_s` is
     the median TTFT. `decode_rate` is tokens per second after the first token, or 0 if there are none. `counts` says how
-    much each series of the server's `/metrics` grew. `failures` has the errors of unanswered requests.
+    much each series of the server's `/metrics` grew.
     """
 
     rate: float
@@ -35,13 +35,11 @@ class Repetition:
     seconds: float = 0.0
     answers: Sequence[TimedCompletion] = ()
     counts: Mapping[str, float] = field(default_factory=dict)
-    failures: Sequence[str] = ()
 
     @staticmethod
     def of(
         seconds: float,
         answers: Sequence[TimedCompletion],
-        failures: Sequence[str] = (),
         counts: Mapping[str, float] | None = None,
         *,
         prefill: bool = False,
@@ -51,7 +49,7 @@ class Repetition:
         ttfts_s = [answer.ttft_s for answer in answers]
         rate = sum(answer.prompt_tokens for answer in answers) / max(ttfts_s) if prefill else output_tokens / seconds
         decode_rate = (output_tokens - len(answers)) / (seconds - min(ttfts_s))
-        return Repetition(rate, statistics.median(ttfts_s), decode_rate, seconds, answers, counts or {}, failures)
+        return Repetition(rate, statistics.median(ttfts_s), decode_rate, seconds, answers, counts or {})
 
     @property
     def work(self) -> tuple[float, float]:
@@ -109,10 +107,8 @@ class BenchRecord:
     differences: list[dict[str, Any]] = field(default_factory=list)
 
     def compare_texts(self, case: str, repetition: int) -> None:
-        """Compare each arm's answers in `repetition` (from 0) with the first arm's, unless a request has failed."""
+        """Compare each arm's answers in `repetition` (from 0) with the first arm's."""
         (first_arm, first_arm_repetitions), *other_arms = self.repetitions[case].items()
-        if any(repetitions[repetition].failures for repetitions in self.repetitions[case].values()):
-            return
         for arm, repetitions in other_arms:
             for expected_answer, answer in zip(
                 first_arm_repetitions[repetition].answers, repetitions[repetition].answers, strict=True

@@ -46,17 +46,12 @@ class BenchArm:
 
 
 class BenchRunner(ExitStack):
-    """Starts servers and measures their arms into `record`. Leaving its `with` block always stops the servers.
+    """Starts servers and measures their arms into `record`. Leaving its `with` block always stops the servers."""
 
-    With `counts_failures`, a failed request is recorded instead of raised, as long as another request of its repetition
-    is answered.
-    """
-
-    def __init__(self, log: Callable[[str], None], *, counts_failures: bool = False) -> None:
+    def __init__(self, log: Callable[[str], None]) -> None:
         super().__init__()
         self.record = BenchRecord()
         self._log = log
-        self._counts_failures = counts_failures
         self._servers: list[ChildServer] = []
         self._finished_warm_ups: set[tuple[RunningBenchServer, int, bool]] = set()  # (server, streams, is_sampled)
 
@@ -89,35 +84,21 @@ class BenchRunner(ExitStack):
         logged_rate: RateOf = _overall_rate,
     ) -> dict[str, list[Repetition]]:
         """Return each arm's repetitions. Raises UserError if a server fails, or if answers cannot be compared."""
-        repetitions_by_arm = self.record.repetitions[case.name] = {}
-        self._measure_interleaved(case, arms, prompts, range(repetitions), logged_rate)
-        self._compare_greedy_texts(case, repetitions)
-        return repetitions_by_arm
-
-    def _measure_interleaved(
-        self,
-        case: BenchCase,
-        arms: Sequence[BenchArm],
-        prompts: BenchPrompts,
-        repetitions: range,
-        logged_rate: RateOf = _overall_rate,
-    ) -> None:
-        arms = select_arms(case, arms, prompts)
+        arms = [arm for arm in arms if not arm.predicts or prompts.have_predictions(case)]
         self._warm_up(case, arms, prompts)
-        repetitions_by_arm = {arm.name: self.record.repetitions[case.name].setdefault(arm.name, []) for arm in arms}
-        for repetition in repetitions:
+        repetitions_by_arm: dict[str, list[Repetition]] = {arm.name: [] for arm in arms}
+        self.record.repetitions[case.name] = repetitions_by_arm
+        for repetition in range(repetitions):
             requests = prompts.requests(case, repetition)
             for arm in order_arms(arms, repetition):
                 repetitions_by_arm[arm.name].append(self._measure_once(case, arm, requests))
             rates = ", ".join(
                 f"{name} {logged_rate(arm_repetitions[-1]):.1f}" for name, arm_repetitions in repetitions_by_arm.items()
             )
-            self._log(f"{case.name}, repetition {repetition + 1}/{repetitions.stop}, tokens/s: {rates}")
-
-    def _compare_greedy_texts(self, case: BenchCase, repetitions: int) -> None:
-        if not case.is_sampled:
-            for repetition in range(repetitions):
+            self._log(f"{case.name}, repetition {repetition + 1}/{repetitions}, tokens/s: {rates}")
+            if not case.is_sampled:
                 self.record.compare_texts(case.name, repetition)
+        return repetitions_by_arm
 
     def _warm_up(self, case: BenchCase, arms: Sequence[BenchArm], prompts: BenchPrompts) -> None:
         """Warm each server up once for each concurrency and sampling mode, since it tunes its drafting for each."""
@@ -142,14 +123,13 @@ class BenchRunner(ExitStack):
 
     def _ask(
         self, arm: BenchArm, requests: Sequence[BenchRequest], streams: int
-    ) -> tuple[float, list[TimedCompletion], list[str]]:
+    ) -> tuple[float, list[TimedCompletion]]:
         bodies = [{**request.body(arm.predicts), **arm.fields} for request in requests]
         seconds, answers, failures = arm.server.ask(bodies, streams)
-        if not failures:
-            _check_comparable(arm, requests, answers)
-        elif not self._counts_failures:
+        if failures:
             raise arm.server.failed(failures[0])
-        return seconds, answers, failures
+        _check_comparable(arm, requests, answers)
+        return seconds, answers
 
     @contextmanager
     def record_other_cpu_use(self, working: RunningBenchServer) -> Iterator[None]:
@@ -181,10 +161,6 @@ def order_arms[Arm](arms: Sequence[Arm], repetition: int) -> list[Arm]:
     shuffled = generator.sample(arms, len(arms))
     columns = generator.sample(range(len(arms)), len(arms))
     return [shuffled[(row + column) % len(arms)] for column in columns]
-
-
-def select_arms(case: BenchCase, arms: Sequence[BenchArm], prompts: BenchPrompts) -> list[BenchArm]:
-    return [arm for arm in arms if not arm.predicts or prompts.have_predictions(case)]
 
 
 def _check_comparable(arm: BenchArm, requests: Sequence[BenchRequest], answers: Sequence[TimedCompletion]) -> None:

@@ -91,7 +91,8 @@ class Corpus:
     def usual_length(self) -> int:
         """Return the 75th percentile of the conversations' lengths, rounded up to a multiple of 128.
 
-        It is at least 256, and at most the corpus's window.
+        It is at least 256, and at most the corpus's window. In a long chat, the shipped drafter accepted fewer drafts
+        with a smaller window, and no more with a larger one.
         """
         lengths = sorted(len(sequence.tokens) for sequence in self.training)
         usual = max(256, -(-lengths[3 * len(lengths) // 4] // 128) * 128)

@@ -11,6 +11,7 @@ from unittest import mock
 from dspark.app.doctor.drafted_rounds import GREEDY, DraftedRounds
 from dspark.drafters.deepseek_v4 import kind
 from dspark.drafters.kind import LoadSettings
+from dspark.random_models import random_v4
 from dspark.targets.outline import open_outline
 from dspark_workers.device_chain import DeviceSampler
 from tests.benchmarks.device import DEPTH, Figure
@@ -32,7 +33,7 @@ With the Triton kernels, no launch depends on a width or on the number of expert
 def figures(folder: Path) -> Iterator[Figure]:
     """Yield the drafter's launch count, if Triton is installed. A checkpoint is written into `folder`."""
     if importlib.util.find_spec("triton"):
-        full_size_v4.write(folder / "v41", NARROW_V41, lambda line: None)
+        random_v4.write(folder / "v41", NARROW_V41, lambda line: None)
         command = [sys.executable, "-P", "-m", __name__, str(folder / "v41")]
         launches = int(subprocess.check_output(command, env=os.environ | fake_triton.ENVIRONMENT))
         yield Figure("worker, DeepSeek-V4.1, without graphs: launches for one greedy request", launches, 1876, 1200)

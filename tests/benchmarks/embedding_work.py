@@ -35,5 +35,5 @@ def llama_server_command(program: str | Path, gguf: Path, threads: int, reranks:
 
 
 def python_peer_command(python: Path, checkpoint: str | Path, threads: int, reranks: bool) -> list[object]:
-    script = Path(__file__).with_name("bench_embeddings_peer.py")
+    script = Path(__file__).with_name("embeddings_peer.py")
     return [python, script, checkpoint, threads, *(["--reranks"] if reranks else [])]

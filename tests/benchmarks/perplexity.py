@@ -16,13 +16,11 @@ import math
 import statistics
 import time
 from collections.abc import Iterator, Sequence
-from contextlib import ExitStack
 from dataclasses import asdict, dataclass
 from functools import partial
 from itertools import islice
 from operator import attrgetter
 from pathlib import Path
-from typing import Any, cast
 
 import numpy as np
 
@@ -33,7 +31,6 @@ from dspark.models.segments import Target
 from dspark.targets.loading import load_for_serving
 from dspark.targets.source import open_target
 from dspark_proto.transports.text_file import TextFileError, decode
-from tests.benchmarks import compact_pair
 
 PEER_WINDOW = 512
 
@@ -66,12 +63,8 @@ def run(
     text: Path | None = None,
     like_peer: bool = False,
     reference: str | None = None,
-    compact_ranks: bool = False,
 ) -> Result:
-    """Load the target as `dspark serve` does and measure it. Raises UserError for a text that cannot be used.
-
-    With `compact_ranks`, two ranks share it, and the divergence is from a single rank unless there is a `reference`.
-    """
+    """Load the target as `dspark serve` does and measure it. Raises UserError for a text that cannot be used."""
     source = open_target(target)
     path = text or OWN_TEXT
     ids = source.tokenizer().encode(_read(path))
@@ -81,27 +74,20 @@ def run(
     if like_peer and len(ids) < window:
         raise UserError(f"--text {path} has fewer than {window} tokens, which --like-peer needs: give a longer text")
     exact = None if reference is None else _load_reference(reference, source, device, window)
-    options: dict[str, Any] = {
-        "device": device,
-        "dtype": dtype,
-        "quantization": quantization,
-        "kv_cache_dtype": kv_cache_dtype,
-        "max_positions": window,
-    }
-    with ExitStack() as stack:
-        if compact_ranks:
-            leader = stack.enter_context(compact_pair.loaded(target, options))
-            model = cast(Target, leader)
-            used = f"{leader.dtype} on two compact ranks"
-            exact = exact or load_for_serving(source, **options)[0]
-        else:
-            model, used = load_for_serving(source, **options)
-        started = time.perf_counter()
-        predict = partial(second_halves if like_peer else predictions, ids=ids, window=window)
-        losses = [-float(log_p[token]) for log_p, token in predict(model)]
-        seconds = time.perf_counter() - started
-        # The passes run again, since a long text's logits would not fit into memory.
-        divergence = None if exact is None else _mean_divergence(predict(exact), predict(model))
+    model, used = load_for_serving(
+        source,
+        device=device,
+        dtype=dtype,
+        quantization=quantization,
+        kv_cache_dtype=kv_cache_dtype,
+        max_positions=window,
+    )
+    started = time.perf_counter()
+    predict = partial(second_halves if like_peer else predictions, ids=ids, window=window)
+    losses = [-float(log_p[token]) for log_p, token in predict(model)]
+    seconds = time.perf_counter() - started
+    # The passes run again, since a long text's logits would not fit into memory.
+    divergence = None if exact is None else _mean_divergence(predict(exact), predict(model))
     perplexity = math.exp(statistics.fmean(losses))
     return Result(source.name, used, quantization, path.name, perplexity, len(losses), seconds, divergence)
 

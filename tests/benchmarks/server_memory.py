@@ -1,13 +1,12 @@
-"""Measures the memory of the servers that a benchmark compares, and runs them in turn if they do not fit at once."""
+"""Measures the memory of the servers that a benchmark compares."""
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable
 from dataclasses import dataclass, field
 
-from dspark.bench.cases import BenchCase, BenchPrompts
 from dspark.bench.peer_servers import ChildServer
 from dspark.bench.processes import process_tree
 from dspark.bench.record import BenchRecord
-from dspark.bench.runner import BenchArm, BenchRunner, select_arms
+from dspark.bench.runner import BenchRunner
 from tests.support.process_status import peak_rss_kib, rss_kib
 
 
@@ -23,10 +22,9 @@ def peak_mib(server: ChildServer) -> float:
 
 @dataclass
 class MemoryRecord(BenchRecord):
-    """A record that also has the `resident_mib` (`memory`) and the `peak_mib` (`peaks`) of each server, by its name."""
+    """A record that also has the `resident_mib` of each server, by its name."""
 
     memory: dict[str, list[float]] = field(default_factory=dict)
-    peaks: dict[str, float] = field(default_factory=dict)
 
 
 class MemoryRunner(BenchRunner):
@@ -43,29 +41,4 @@ class MemoryRunner(BenchRunner):
         if server in self._servers:
             record = self.record
             record.memory[server.name] = max(resident_mib(server), record.memory.get(server.name, []), key=sum)
-            record.peaks[server.name] = max(peak_mib(server), record.peaks.get(server.name, 0.0))
         super().stop(server)
-
-    def measure_one_at_a_time(
-        self, plan: Mapping[BenchCase, Sequence[BenchArm]], prompts: BenchPrompts, repetitions: int, starts: int
-    ) -> None:
-        """Measure every case of `plan` with only one server running at a time.
-
-        Each server is started `starts` times, in an order that rotates, and does an equal share of the repetitions each
-        time.
-        """
-        for case, arms in plan.items():
-            self.record.repetitions[case.name] = {arm.name: [] for arm in select_arms(case, arms, prompts)}
-        all_servers = dict.fromkeys(arm.server for arms in plan.values() for arm in arms)
-        servers = [server for server in all_servers if isinstance(server, ChildServer)]
-        for start in range(starts):
-            first_server_index = start % len(servers)
-            repetition_numbers = range(start * repetitions // starts, (start + 1) * repetitions // starts)
-            for server in (*servers[first_server_index:], *servers[:first_server_index]):
-                self.start(server)
-                for case, arms in plan.items():
-                    if server_arms := [arm for arm in arms if arm.server is server]:
-                        self._measure_interleaved(case, server_arms, prompts, repetition_numbers)
-                self.stop(server)
-        for case in plan:
-            self._compare_greedy_texts(case, repetitions)

@@ -55,14 +55,6 @@ def test_fewer_bits_cost_more(target: Path, tmp_path: Path) -> None:
     assert off["none"] < off["int8"] < off["int4"]
 
 
-@pytest.mark.skipif(step_library.library() is None, reason="the compiled pass is not built")
-def test_compact_ranks_diverge_slightly_from_one_rank(target: Path, tmp_path: Path) -> None:
-    text = tmp_path / "text"
-    text.write_text("Any text will do.", "utf-8")
-    options = {"device": "cpu", "dtype": "packed", "quantization": "int8", "text": text}
-    assert 0 < perplexity.run(str(target), compact_ranks=True, **options).divergence < 0.01
-
-
 def test_the_divergence_is_that_from_the_reference(target: Path, tmp_path: Path) -> None:
     text, other = tmp_path / "text", write_target(tmp_path / "other", scale=0.2, head_dim=32)
     text.write_text("Any text will do.", "utf-8")

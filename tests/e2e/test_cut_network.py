@@ -27,7 +27,7 @@ SYN_SENT = "02"
 WORKER_PROGRAM = """
 import sys
 from pathlib import Path
-from tests.benchmarks.wire_peers import Layout, StubDrafter
+from tests.support.stub_drafter import Layout, StubDrafter
 from dspark_proto.transports import Security, open_server
 
 server = open_server(sys.argv[1], Security(psk_file=Path(sys.argv[2]), private_network=True))
@@ -39,7 +39,7 @@ while True:
 VERIFIER_PROGRAM = """
 import sys, time
 from copy import replace
-from tests.benchmarks.wire_peers import Layout
+from tests.support.stub_drafter import Layout
 from dspark_proto.transports import dialer, open_client, zmq
 from dspark_spark.drafting.draft_link import DraftLink
 

@@ -19,7 +19,6 @@ from dspark_spark.monitoring.metrics import ServerMetrics
 from dspark_vllm import metrics_relay
 from dspark_vllm.options import PluginOptions
 from dspark_vllm.requests import new_request
-from tests.benchmarks import plugin_step
 from tests.lab.fake_vllm import request_data
 from tests.plugin.runner import DEPTH, FILLERS, PROMPT, SLOTS, VOCAB, Runner
 from tests.support.drafts import tamper
@@ -245,7 +244,3 @@ def test_the_front_end_shows_the_series_of_all_engines_that_live(runner, tmp_pat
             runner.drafter.publish()
             assert accepted() == {"0": 3, "1": 0}
         assert accepted() == {"0": 3}
-
-
-def test_the_benchmark_runs_both_modes():
-    assert "2 requests, 2 of 5 drafts accepted, 32 bytes" in plugin_step.as_text(plugin_step.measure(2, 8, 2, 3))

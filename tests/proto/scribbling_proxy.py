@@ -10,7 +10,7 @@ import sys
 from dspark_proto.transports.ucx_mailbox import CONTROL, MailboxEnd
 from dspark_proto.transports.ucx_message import messages_of
 from dspark_proto.transports.ucx_proxy_main import attach_to_verifier, post, post_control
-from tests.benchmarks.wire_peers import Layout, MemoryClient
+from tests.support.stub_drafter import Layout, MemoryClient
 
 LAYOUTS = {"sparse": Layout("sparse", 32, 32_000), "dense": Layout("dense", 0, 32_000)}
 OVERWRITE_ALL = b"overwrite all"

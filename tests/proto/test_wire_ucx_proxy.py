@@ -23,10 +23,10 @@ from dspark_proto.transports import Security, TransportError, open_client, open_
 from dspark_proto.transports.base import NOBODY_LISTENS, ProxyLostError
 from dspark_proto.transports.opening import open_isolated_client
 from dspark_proto.transports.ucx_proxy import UcxProxyClient
-from tests.benchmarks.wire import Verifier
 from tests.proto.scribbling_proxy import FLOAT_ONE, HALVE_Q, LAYOUTS, OVERWRITE_ALL, PAUSE
 from tests.support.processes import wait_until
 from tests.support.proxy_faults import freeze, has_loaded_ucx, process_state
+from tests.support.stub_verifier import Verifier
 from tests.support.ucx import need_ucxx
 
 pytestmark = pytest.mark.system

@@ -7,7 +7,7 @@ lookup. Its probabilities also tell how many guesses are worth a further token i
 
 The corpus is the 2 million tokens of answers that ship with the DSpark drafter of SmolLM2-360M, so it serves only draft
 models with SmolLM2's tokenizer. It is read-only, and holds nothing of any request. Its index takes 16 MB, and about 0.1
-s to build. `tests/benchmarks/bench_guesses.py` measures what guesses save.
+s to build. In English chats, the guesses save the 135M about a quarter of its passes.
 
 A request that uses rejection sampling and needs no translation gets only prompt lookup, since its guessing must end at
 the first sampled token. For other requests, these guesses make drafts cheaper, so `--stop-below` has a lower default in

@@ -26,13 +26,6 @@ def perplexity(
     reference: Annotated[
         str | None, typer.Option(help="The same model unquantised; adds the KL divergence from its distributions.")
     ] = None,
-    compact_ranks: Annotated[
-        bool,
-        typer.Option(
-            "--compact-ranks",
-            help="Run on two ranks with the compact exchange; adds the KL divergence from one rank or --reference.",
-        ),
-    ] = False,
     as_json: Json = False,
 ) -> None:
     """Measure the target's perplexity, to see what --dtype and --quantization cost in quality."""
@@ -49,6 +42,5 @@ def perplexity(
         text=text,
         like_peer=like_peer,
         reference=reference,
-        compact_ranks=compact_ranks,
     )
     typer.echo(measure.as_json(result) if as_json else measure.as_table(result))

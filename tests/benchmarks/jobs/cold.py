@@ -32,7 +32,7 @@ _REACHED_LIMIT = "--max-tokens allows more"
 class ColdWorkload(ABC):
     """Requests for which every arm starts anew."""
 
-    def make_bodies(self, testbed: Testbed, repetition: int) -> Sequence[Body]:
+    def make_bodies(self, testbed: Testbed, run: int) -> Sequence[Body]:
         return [_FIRST_TOKEN]
 
     @abstractmethod
@@ -53,8 +53,8 @@ class ColdWorkload(ABC):
                 return self.time_build(server, job, testbed, bodies)
             return _time_server(server, bodies)
 
-        def measure(server: ChildServer, repetition: int) -> Sample:
-            return time_arm(server, self.make_bodies(testbed, repetition))
+        def measure(server: ChildServer, run: int) -> Sample:
+            return time_arm(server, self.make_bodies(testbed, run))
 
         return [
             Arm(name, partial(time_arm, server, [_FIRST_TOKEN]), partial(measure, server))
@@ -76,7 +76,7 @@ class RunOnce(ColdWorkload):
     question: str
     max_tokens: int
 
-    def make_bodies(self, testbed: Testbed, repetition: int) -> Sequence[Body]:
+    def make_bodies(self, testbed: Testbed, run: int) -> Sequence[Body]:
         sampling = {"max_tokens": testbed.scale(self.max_tokens), "temperature": 0, "ignore_eos": True}
         return [chat(self.question) | sampling]
 
@@ -94,11 +94,11 @@ class Batch(ColdWorkload):
     chat_count: int
     max_tokens: int
 
-    def make_bodies(self, testbed: Testbed, repetition: int) -> Sequence[Body]:
+    def make_bodies(self, testbed: Testbed, run: int) -> Sequence[Body]:
         texts = PROMPT_SETS["people"]
         count = testbed.scale(self.chat_count)
         sampling = {"max_tokens": testbed.scale(self.max_tokens), "temperature": 0, "ignore_eos": True}
-        return [chat(texts[(repetition * count + number) % len(texts)]) | sampling for number in range(count)]
+        return [chat(texts[(run * count + number) % len(texts)]) | sampling for number in range(count)]
 
     def time_build(self, server: ChildServer, job: Job, testbed: Testbed, bodies: Sequence[Body]) -> Sample:
         requests = testbed.scratch_folder / "requests.jsonl"

@@ -1,52 +1,58 @@
-"""Measures jobs within a time budget.
+"""Measures jobs. Each has exactly `REPETITIONS`, or one in a trial."""
 
-Each job gets its weight's share of the time that is left, so later jobs make up for an overrun. A job has at least two
-repetitions whatever the budget, because a standard error needs them. A trial has one.
-"""
-
+import platform
 import subprocess
 import time
+from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
+from itertools import batched
 from pathlib import Path
 from statistics import mean
 
+from dspark import __version__
 from dspark.app.serving import cores
 from dspark.bench.record import BenchRecord
 from dspark.bench.report import Log
 from dspark.bench.runner import order_arms
 from dspark.errors import UserError
-from tests.benchmarks.jobs.results import ArmResult, JobResult
-from tests.benchmarks.jobs.testbed import OTHER_BUILD, OWN, Arm, Job, Programs, Sample, Testbed
+from tests.benchmarks.jobs.quality import QualityJob
+from tests.benchmarks.jobs.results import ArmResult, JobResult, QualityResult, Result
+from tests.benchmarks.jobs.testbed import OTHER_BUILD, OWN, OWN_ARMS, Arm, Job, Sample, Testbed
 
+REPETITIONS = 5
 RACE_REPETITIONS = 2
 """The repetitions in which all of a job's peers take part. Only the fastest peer goes on."""
-MAX_REPETITIONS = 24
-"""More would repeat a prompt that a prefix cache still holds."""
 _MAX_PROMPT_DIFFERENCE = 0.1
 """The share by which the engines' prompts may differ, since each renders templates and tools itself."""
-_BUILDS = (OWN, OTHER_BUILD)
 
 
 def measure_jobs(
-    jobs: Sequence[Job], testbed: Testbed, budget_s: float, log: Log
-) -> Iterator[tuple[Job, JobResult | UserError]]:
-    """Yield each job's result as it ends, or its error. A job that fails does not cost the others."""
-    end_s = time.monotonic() + budget_s
-    method = describe_method(testbed.programs)
-    for number, job in enumerate(jobs):
-        now_s = time.monotonic()
-        share_s = (end_s - now_s) * job.weight / sum(later.weight for later in jobs[number:])
-        log(f"{job.name}: job {number + 1} of {len(jobs)}, for {max(share_s, 0):.0f} s")
-        testbed.runner.record = BenchRecord()
+    jobs: Sequence[Job | QualityJob], testbed: Testbed, method: str, budget_s: float, log: Log
+) -> Iterator[tuple[str, Result | UserError]]:
+    """Yield each job's name with its result or its error, as it ends. No job begins after `budget_s`."""
+    started_s = time.monotonic()
+    for number, job in enumerate(jobs, 1):
+        elapsed_s = time.monotonic() - started_s
+        if elapsed_s > budget_s:
+            yield job.name, UserError("--minutes have run out; the same command goes on from here")
+            continue
+        log(f"{job.name}: job {number} of {len(jobs)}, after {elapsed_s / 60:.1f} minutes")
         try:
-            arms = _warm_up(job.workload.create_arms(job, testbed), log)
-            samples, peer = repeat(arms, now_s + share_s, 1 if testbed.is_trial else MAX_REPETITIONS, log)
+            if isinstance(job, QualityJob):
+                yield job.name, QualityResult(*job.measure(testbed), method, testbed.is_trial)
+            else:
+                yield job.name, _time_job(job, testbed, method, log)
         except UserError as error:
             testbed.share({})  # one of the servers may have ended
-            yield job, error
-        else:
-            by_arm = {name: _summarize(of_arm) for name, of_arm in samples.items()}
-            yield job, JobResult(by_arm, peer, method, testbed.runner.record.others.used, testbed.is_trial)
+            yield job.name, error
+
+
+def _time_job(job: Job, testbed: Testbed, method: str, log: Log) -> JobResult:
+    testbed.runner.record = BenchRecord()
+    arms = _warm_up(job.workload.create_arms(job, testbed), log)
+    repetitions, runs = (1, 1) if testbed.is_trial else (REPETITIONS, job.runs)
+    by_arm, baseline = repeat(arms, repetitions, runs, log)
+    return JobResult(by_arm, baseline, method, testbed.runner.record.others.used, testbed.is_trial)
 
 
 def _warm_up(arms: Sequence[Arm], log: Log) -> list[Arm]:
@@ -64,33 +70,29 @@ def _warm_up(arms: Sequence[Arm], log: Log) -> list[Arm]:
             log(f"{arm.name} is left out: {error}")
         else:
             able.append(arm)
-    if all(arm.name in _BUILDS for arm in able):
+    if all(arm.name in OWN_ARMS for arm in able):
         raise UserError("none of its peers was named")
     return able
 
 
-def repeat(arms: Sequence[Arm], end_s: float, max_repetitions: int, log: Log) -> tuple[dict[str, list[Sample]], str]:
-    """Measure the arms until about `end_s`. Return each arm's samples, and the fastest peer. Raises UserError."""
-    samples: dict[str, list[Sample]] = {arm.name: [] for arm in arms}
-
-    def mean_s(arm: Arm) -> float:
-        return mean(sample.seconds for sample in samples[arm.name])
+def repeat(arms: Sequence[Arm], repetitions: int, runs: int, log: Log) -> tuple[dict[str, ArmResult], str]:
+    """Return each arm's result, and the name of the fastest baseline. Raises UserError."""
+    samples: dict[str, list[Sample]] = defaultdict(list)
 
     def speed(arm: Arm) -> float:
-        return mean(sample.counted_tokens or 1 for sample in samples[arm.name]) / mean_s(arm)
+        of_arm = samples[arm.name]
+        return sum(sample.counted_tokens or 1 for sample in of_arm) / sum(sample.seconds for sample in of_arm)
 
-    for repetition in range(max_repetitions):
-        latest = {arm.name: arm.measure(repetition) for arm in order_arms(arms, repetition)}
+    for run in range(repetitions * runs):
+        latest = {arm.name: arm.measure(run) for arm in order_arms(arms, run)}
         _check_equal_prompts(latest)
-        for name, sample in latest.items():
-            samples[name].append(sample)
-        log(f"  {repetition + 1}: " + "; ".join(f"{arm.name} {latest[arm.name].seconds:.2f} s" for arm in arms))
-        fastest_peer = max((arm for arm in arms if arm.name not in _BUILDS), key=speed)
-        if repetition + 1 >= RACE_REPETITIONS:
-            arms = [arm for arm in arms if arm.name in _BUILDS or arm is fastest_peer]
-            if time.monotonic() + sum(map(mean_s, arms)) / 2 > end_s:
-                break
-    return samples, fastest_peer.name
+        for arm in arms:
+            samples[arm.name].append(latest[arm.name])
+        log(f"  {run + 1}: " + "; ".join(f"{arm.name} {latest[arm.name].seconds:.2f} s" for arm in arms))
+        baseline = max((arm for arm in arms if arm.name not in OWN_ARMS), key=speed)
+        if run + 1 == RACE_REPETITIONS * runs:
+            arms = [arm for arm in arms if arm.name in OWN_ARMS or arm is baseline]
+    return {name: _summarize(of_arm, runs) for name, of_arm in samples.items()}, baseline.name
 
 
 def _check_equal_prompts(samples: Mapping[str, Sample]) -> None:
@@ -103,30 +105,26 @@ def _check_equal_prompts(samples: Mapping[str, Sample]) -> None:
             )
 
 
-def _summarize(samples: Sequence[Sample]) -> ArmResult:
+def _summarize(samples: Sequence[Sample], runs: int) -> ArmResult:
+    repetitions = list(batched(samples, runs, strict=True))
     return ArmResult(
-        [round(sample.seconds, 4) for sample in samples],
-        [sample.counted_tokens for sample in samples],
+        [round(mean(sample.seconds for sample in repetition), 4) for repetition in repetitions],
+        [round(mean(sample.counted_tokens for sample in repetition), 2) for repetition in repetitions],
         round(max(sample.peak_mib for sample in samples)),
     )
 
 
-def describe_method(programs: Programs) -> str:
-    """Name the machine and the builds. Raises UserError."""
+def describe_method() -> str:
+    """Name this build, its commit and this machine."""
+    git = ["git", "-C", str(Path(__file__).parent)]
+    commit = _read_output([*git, "rev-parse", "--short=9", "HEAD"])
+    # The command itself rewrites the manual.
+    if _read_output([*git, "diff", "--name-only", "HEAD", "--", ":/", ":/!docs", ":/!README.md"]):
+        commit += " with changes"
+    build = ", ".join(filter(None, (commit, f"Python {platform.python_version()}")))
     vector_set = next((name for name in ("avx512f", "avx2", "asimd") if name in cores.cpu_flags()), "")
     machine = f"{len(cores.choose().cores)} cores of {cores.cpu_name()} {vector_set.upper()}".rstrip()
-    versions = " and ".join(map(_describe_build, programs.builds.values()))
-    return f"{versions}, on {machine}"
-
-
-def _describe_build(program: Path) -> str:
-    """Return a build's version and Python, with its commit if it is installed in a checkout."""
-    version = _read_output([str(program), "--version"])
-    if not version:
-        raise UserError(f"{program} is no dspark command")
-    commit = _read_output(["git", "-C", str(program.parent), "rev-parse", "--short=8", "HEAD"])
-    python = _read_output([str(program.resolve().with_name("python")), "--version"])
-    return f"{version} ({', '.join(filter(None, (commit, python)))})"
+    return f"dspark {__version__} ({build}) on {machine}"
 
 
 def _read_output(command: Sequence[str]) -> str:

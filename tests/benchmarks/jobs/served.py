@@ -8,36 +8,38 @@ from copy import replace
 from dataclasses import dataclass
 from functools import cache, partial
 
-from dspark.bench.cases import WARM_UP_TOKENS, BenchCase, BenchPrompts, BenchRequest, named_case
+from dspark.bench.cases import TARGET_ONLY, WARM_UP_TOKENS, BenchCase, BenchPrompts, BenchRequest, named_case
 from dspark.bench.history import history
 from dspark.bench.peer_servers import ChildServer, dspark_child
 from dspark.bench.streamed_completions import SILENCE_S, Body, call
 from dspark.process.hardware.topology import default_threads
 from dspark.training.held_out import PROMPT_SETS, chat
 from tests.benchmarks import embedding_work, server_memory
-from tests.benchmarks.jobs import image_prompts, tool_prompts
-from tests.benchmarks.jobs.testbed import OWN, Arm, Job, Sample, Testbed, time_requests
+from tests.benchmarks.jobs import tool_prompts
+from tests.benchmarks.jobs.testbed import OWN, WITHOUT_DRAFTS, Arm, Job, Sample, Testbed, time_requests
 from tests.benchmarks.llama_servers import LLAMA, LlamaServer, PolledServer
-
-_GREETING: Body = {**chat("Hello"), "max_tokens": 8, "temperature": 0}
 
 
 @dataclass(frozen=True, slots=True)
 class Requests:
-    """The bodies of the warm-up, and a function that makes those of a repetition."""
+    """The bodies of the warm-up, and a function that makes those of a run."""
 
     warm_up: Sequence[Body]
-    of_repetition: Callable[[int], Sequence[Body]]
+    of_run: Callable[[int], Sequence[Body]]
 
 
 class ServedWorkload(ABC):
-    """Requests that every arm's server gets alike."""
+    """Requests that every arm's server gets alike. With `SHOWS_DRAFTS`, dspark also answers them without drafts."""
+
+    SHOWS_DRAFTS = False
 
     @abstractmethod
     def plan_requests(self, own: ChildServer, testbed: Testbed) -> Requests:
         """Make the requests. `own` is this build's running server, which has the tokenizer."""
 
     def create_servers(self, job: Job, testbed: Testbed) -> dict[str, ChildServer]:
+        if job.layout:
+            return job.layout.create_servers(job, testbed)
         return testbed.create_builds(job) | testbed.create_peers(job)
 
     def send(self, server: ChildServer, bodies: Sequence[Body]) -> Sample:
@@ -52,14 +54,17 @@ class ServedWorkload(ABC):
             self.send(server, requests().warm_up)
             server.wait_until_idle()
 
-        def measure(server: ChildServer, repetition: int) -> Sample:
-            bodies = requests().of_repetition(repetition)
+        def measure(server: ChildServer, fields: Body, run: int) -> Sample:
+            bodies = [{**body, **fields} for body in requests().of_run(run)]
             with testbed.runner.record_other_cpu_use(server):
                 sample = self.send(server, bodies)
             server.wait_until_idle()  # its idle-time work would slow down the next arm
             return sample
 
-        return [Arm(name, partial(warm_up, server), partial(measure, server)) for name, server in servers.items()]
+        arms = [Arm(name, partial(warm_up, server), partial(measure, server, {})) for name, server in servers.items()]
+        if self.SHOWS_DRAFTS and not job.layout:
+            arms.append(Arm(WITHOUT_DRAFTS, lambda: None, partial(measure, servers[OWN], TARGET_ONLY)))
+        return arms
 
 
 @dataclass(frozen=True)
@@ -68,6 +73,7 @@ class Chats(ServedWorkload):
 
     case_name: str
     max_tokens: int
+    SHOWS_DRAFTS = True
 
     def plan_requests(self, own: ChildServer, testbed: Testbed) -> Requests:
         case = named_case(self.case_name)
@@ -76,7 +82,7 @@ class Chats(ServedWorkload):
         warm_up = [replace(one, question="Answer in JSON.") for one in prompts.schema_warm_up(case)]
         return Requests(
             [*map(_as_chat, warm_up)] or [one.body() for one in prompts.warm_up(case)],
-            lambda repetition: [*map(_as_chat, prompts.requests(case, repetition))],
+            lambda run: [*map(_as_chat, prompts.requests(case, run))],
         )
 
 
@@ -115,7 +121,7 @@ class Prefill(ServedWorkload):
         prompts = BenchPrompts(own.tokenize, PROMPT_SETS["people"], 1, ignore_eos=True)
         return Requests(
             [request.body() for request in prompts.warm_up(case)],
-            lambda repetition: [request.body() for request in prompts.requests(case, repetition)],
+            lambda run: [request.body() for request in prompts.requests(case, run)],
         )
 
     def send(self, server: ChildServer, bodies: Sequence[Body]) -> Sample:
@@ -155,26 +161,13 @@ class NextTurn(ServedWorkload):
 
         return Requests(
             ask("Count to ten.", WARM_UP_TOKENS),
-            lambda repetition: ask(questions[repetition % len(questions)], testbed.scale(self.max_tokens)),
+            lambda run: ask(questions[run % len(questions)], testbed.scale(self.max_tokens)),
         )
 
 
 @dataclass(frozen=True)
-class NewImage(ServedWorkload):
-    """The first token of an answer about an image that no server has seen. The first one starts dspark's encoder."""
-
-    size: tuple[int, int]
-
-    def plan_requests(self, own: ChildServer, testbed: Testbed) -> Requests:
-        def ask(number: int) -> list[Body]:
-            return [{**image_prompts.write_question(self.size, seed=number), "max_tokens": 1, "temperature": 0}]
-
-        return Requests([_GREETING], ask)
-
-
-@dataclass(frozen=True)
 class Passages(ServedWorkload):
-    """`request_count` long requests of `bench_embeddings`, from eight clients.
+    """`request_count` long requests of `embedding_work`, from eight clients.
 
     `checkpoint` names the same model's folder among the models, for sentence-transformers and for dspark's reranker.
     `CHECKPOINT.onnx` beside it is for ONNX Runtime.
@@ -195,8 +188,8 @@ class Passages(ServedWorkload):
         }
         threads = default_threads()
         commands = {}
-        if llama_server := programs.peers.get(LLAMA.engine):
-            commands[LLAMA.engine] = embedding_work.llama_server_command(llama_server, gguf, threads, self.reranks)
+        if llama_server := programs.peers.get(LLAMA.name):
+            commands[LLAMA.name] = embedding_work.llama_server_command(llama_server, gguf, threads, self.reranks)
         if programs.python:
             command = embedding_work.python_peer_command(programs.python, checkpoint, threads, self.reranks)
             commands["sentence-transformers"] = command

@@ -1,28 +1,31 @@
 """What a job is, and the programs and servers that do it."""
 
-import shlex
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Protocol
+from typing import Literal, Protocol
 
 from dspark.bench.peer_servers import ChildServer, ComparedCapacity, DsparkServer
 from dspark.bench.runner import BenchRunner
 from dspark.bench.streamed_completions import Body
 from dspark.process.hardware.topology import default_threads
 from tests.benchmarks import server_memory
-from tests.benchmarks.llama_servers import LLAMA, Kind, LlamaServer, Peer
+from tests.benchmarks.llama_servers import LLAMA, LlamaServer, Peer, PeerEngine
+from tests.lab.two_hosts import TwoHosts
 
 OWN = "dspark"
 OTHER_BUILD = "the other build"
+WITHOUT_DRAFTS = "without drafts"
+OWN_ARMS = (OWN, OTHER_BUILD, WITHOUT_DRAFTS)
+"""The arms that are no baseline."""
 _TRIAL_DIVISOR = 8
 _MIN_TRIAL_SIZE = 2
 
 
 @dataclass(frozen=True, slots=True)
 class Model:
-    """A model's name in the table, and its GGUF's name in the folder of models."""
+    """A model's name in the table, and the name of its GGUF or checkpoint in the folder of models."""
 
     title: str
     file_name: str
@@ -30,20 +33,20 @@ class Model:
 
 @dataclass(frozen=True, slots=True)
 class PeerSettings:
-    """One way to run a peer. A `tuned` peer holds its weights in huge pages, and repacks them if it can."""
+    """One way to run a peer. `llama_servers` says what a tuned one does."""
 
     name: str
-    kind: Kind
-    arguments: str = ""
-    tuned: bool = True
+    engine: PeerEngine
+    arguments: Sequence[str] = ()
+    is_tuned: bool = True
 
 
-TUNED_LLAMA = PeerSettings(LLAMA.engine, LLAMA)
+TUNED_LLAMA = PeerSettings(LLAMA.name, LLAMA)
 
 
 @dataclass(frozen=True, slots=True)
 class Sample:
-    """What one arm took for one repetition.
+    """What one arm took for one run of a workload.
 
     `counted_tokens` make the job's speed in tokens per second. A job that counts none is reported in seconds.
     """
@@ -74,7 +77,7 @@ def time_requests(server: ChildServer, bodies: Sequence[Body]) -> Sample:
 
 @dataclass(frozen=True, slots=True)
 class Arm:
-    """One program's part in a job. `measure` takes the number of the repetition. Both functions raise UserError."""
+    """One program's part in a job. `measure` takes the number of the run. Both functions raise UserError."""
 
     name: str
     warm_up: Callable[[], object]
@@ -88,10 +91,22 @@ class Workload(Protocol):
         """Return an arm for each program, with this build's first."""
 
 
+class Layout(Protocol):
+    """A way to use a second machine. `title` is its name in the tables."""
+
+    @property
+    def title(self) -> str: ...
+
+    def create_servers(self, job: Job, testbed: Testbed) -> dict[str, ChildServer]:
+        """Return the server that uses both machines, and then the baseline."""
+
+
 @dataclass(frozen=True, slots=True)
 class Job:
-    """One row of the table. Its share of the time budget is proportional to `weight`.
+    """A timed row of the manual. Its *baseline* is the fastest of its `peers`, or with a `layout` one machine.
 
+    A repetition has `runs` of the workload, each with other prompts, so that a short one is not lost in noise.
+    `headline` names the README's range of speedups that includes the job.
     `note` is a sentence without which a reader would misjudge the row.
     """
 
@@ -99,8 +114,10 @@ class Job:
     title: str
     model: Model
     workload: Workload
-    peers: tuple[PeerSettings, ...]
-    weight: float
+    peers: tuple[PeerSettings, ...] = ()
+    runs: int = 1
+    headline: Literal["chat", "served", "start"] | None = "served"
+    layout: Layout | None = None
     capacity: ComparedCapacity = field(default=ComparedCapacity(slots=1, context=1024))
     caches_prefixes: bool = False
     note: str = ""
@@ -111,12 +128,14 @@ class Programs:
     """The programs and models that the user has named.
 
     `peers` has the program of each engine, by its name. `python` has sentence-transformers and ONNX Runtime.
+    The `challengers` race with each job's own peers.
     """
 
     model_folder: Path
     peers: Mapping[str, str]
     other_build: Path | None = None
     python: Path | None = None
+    challengers: Sequence[PeerSettings] = ()
 
     @property
     def builds(self) -> dict[str, Path]:
@@ -136,6 +155,15 @@ class Testbed:
         self.scratch_folder = scratch_folder
         self.is_trial = is_trial
         self._shared_by_command: dict[tuple[str, ...], ChildServer] = {}
+        self._hosts: TwoHosts | None = None
+
+    def enter_first_host(self) -> TwoHosts:
+        """Return two emulated machines, and stay on the first for the rest of the run. Raises UserError."""
+        if self._hosts is None:
+            self.share({})  # the running servers would be out of reach
+            self._hosts = TwoHosts(self.runner)
+            self.runner.enter_context(self._hosts.first.enter())
+        return self._hosts
 
     def scale(self, size: int) -> int:
         """Return a number of tokens or requests, which a trial shrinks."""
@@ -154,20 +182,19 @@ class Testbed:
 
     def create_peers(self, job: Job) -> dict[str, ChildServer]:
         """Return a server for each of the job's peers whose program was named, or without any for llama.cpp."""
-        servers: dict[str, ChildServer] = {}
-        for settings in [one for one in job.peers if one.kind.engine in self.programs.peers] or [TUNED_LLAMA]:
-            if program := self.programs.peers.get(settings.kind.engine):
-                arguments = shlex.split(settings.arguments.format(models=self.programs.model_folder))
-                servers[settings.name] = LlamaServer(
-                    Peer(settings.kind, program, ["--jinja", *arguments]),
-                    self.model_file(job),
-                    default_threads(),
-                    job.capacity,
-                    settings.kind.usually_fastest if settings.tuned else "",
-                    in_huge_pages=settings.tuned,
-                    label=settings.name,
-                )
-        return servers
+        programs = self.programs.peers
+        candidates = [settings for settings in job.peers if settings.engine.name in programs] or [TUNED_LLAMA]
+        return {
+            settings.name: LlamaServer(
+                Peer(settings.engine, programs[settings.engine.name], ["--jinja", *settings.arguments]),
+                self.model_file(job),
+                default_threads(),
+                job.capacity,
+                is_tuned=settings.is_tuned,
+            )
+            for settings in (*candidates, *self.programs.challengers)
+            if settings.engine.name in programs
+        }
 
     def share(self, wanted: Mapping[str, ChildServer]) -> dict[str, ChildServer]:
         """Return the servers, but the last job's instead where it has the same command. Stop the last job's others."""

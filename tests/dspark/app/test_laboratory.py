@@ -34,7 +34,7 @@ def test_the_product_knows_the_name_of_every_command_of_the_laboratory():
 @pytest.mark.system
 @pytest.mark.parametrize(
     "command",
-    ["prove --quick", "sim --help", "bench peers", "bench plan --simulated", "bench spec --joined --link-ms 1"],
+    ["prove --quick", "sim --help", "bench jobs", "bench plan --simulated", "bench spec --joined --link-ms 1"],
 )
 def test_an_installation_says_in_one_line_that_a_command_needs_a_checkout(command):
     result = run_without_laboratory(command)
@@ -44,7 +44,7 @@ def test_an_installation_says_in_one_line_that_a_command_needs_a_checkout(comman
 
 
 @pytest.mark.system
-@pytest.mark.parametrize(("group", "kept", "moved"), [("", "soak", "prove"), ("bench", "offline", "peers")])
+@pytest.mark.parametrize(("group", "kept", "moved"), [("", "soak", "prove"), ("bench", "offline", "jobs")])
 def test_an_installation_lists_only_the_commands_that_it_has(group, kept, moved):
     listed = run_without_laboratory(f"{group} --help-all").stdout
     assert f"\n  {kept} " in listed

@@ -44,7 +44,7 @@ TESTED_ELSEWHERE = {
     "--device": "tests/platforms/device/test_commands.py",
     "--drafter": "tests/dspark/bench/test_traffic.py",
     "--requests": "tests/dspark/bench/test_traffic.py",
-    "--speculative-config": "tests/benchmarks/test_serving_benchmarks.py",
+    "--speculative-config": "tests/benchmarks/test_ranks.py",
     "--no-prompt-lookup": "tests/e2e/test_serve_workers_file.py",
 }
 OF_LLAMA_SERVER = {"--spec-type"}

@@ -38,7 +38,7 @@ NOT_RUN = {
     r"dspark serve MODEL --invite": "tests/e2e/test_paired_rank.py runs it in namespaces",
     r"dspark serve --data-parallel-size": "tests/dspark/app/data_parallel/test_replicas.py runs it in a namespace",
     r"dspark (serve -d|logs --tail|stop$)": "they depend on each other; tests/e2e/test_everyday.py runs them in order",
-    r"dspark serve --all-models": "it needs downloaded models; tests/benchmarks/bench_switching.py runs it",
+    r"dspark serve --all-models": "it needs downloaded models; multi_model/test_loading_by_name.py runs it",
     r"export ENABLE_OLLAMA_API": "tests/e2e/clients/test_open_webui.py runs Open WebUI with these values",
     r"dspark restart router": "it needs a running cluster; tests/dspark/app/launcher/test_service.py restarts a router",
     r"curl \S+/v1/embeddings": "it needs an embedding model; tests/e2e/embeddings/test_servers.py asks a tiny one",
@@ -50,11 +50,11 @@ NOT_RUN = {
     r"dspark prove": "it takes minutes; tests/lab/proof/test_prove.py runs its tiers",
     r"dspark chaos --judge": "it needs the record of a run of hours",
     r"dspark chaos": "it takes minutes to hours; tests/lab/chaos/test_run.py has a short run",
-    r"python -m tests\.dspark\.soak": "it takes hours; the release check runs it",
+    r"python -m tests\.dspark\.soak": "it takes hours; `make soak-stages` runs it",
     r"dspark bench plan": "it takes minutes; tests/dspark/app/launcher/test_plan.py has a short run",
     r"dspark bench report": "it takes minutes; tests/dspark/bench/test_machine_report.py has a short run",
-    r"dspark bench ranks": "it takes minutes; tests/benchmarks/test_serving_benchmarks.py has a short run",
-    r"dspark bench (random-model qwen4|long-context)": "tests/benchmarks/test_long_context.py has small runs",
+    r"dspark bench jobs docs": "it needs the peers and 40 minutes; tests/benchmarks/test_jobs.py runs it with mocks",
+    r"dspark bench ranks": "it takes minutes; tests/benchmarks/test_ranks.py has a short run",
     r"python -m tests.lab.model_check": "it takes minutes; tests/lab/test_model_check.py runs its checks",
     r"python -m tests.lab.damaged_files.campaign": "it takes minutes; test_readers.py there has a short run",
     r"\.venv/bin/python -m tests\.lab\.input_fuzzing\.": "it takes minutes; test_short_runs.py there has short runs",
@@ -310,13 +310,6 @@ def finds_the_fastest(terminal, command):
     assert re.search(r"^Fastest: .*\n  dspark serve tiny/target", output, re.MULTILINE)
 
 
-def measures_peers(terminal, command):
-    terminal.write("tiny.gguf", "GGUF")
-    models = f"--model tiny/target --peer-model tiny.gguf {DRAFTING} --serve-args=--threads=1"
-    output = terminal.run(command, f"{models} --repetitions 1 --max-tokens 8 --max-context 128 --case 1_t0")
-    assert "resident memory, ratio" in output
-
-
 def writes_a_random_model(terminal, command):
     assert "wrote random.gguf, 0.84 GB" in terminal.run(command, "--layers 1")
     terminal.run("rm random.gguf")
@@ -331,14 +324,6 @@ def plans_for_a_card(terminal, command):
 def measures_perplexity(terminal, command):
     terminal.write("text.txt", "some words that are judged one byte after the other")
     assert "over 50 tokens of text.txt" in terminal.run(command, f"{TINY} --text text.txt --threads 1")
-
-
-def measures_deepseek_v4(terminal, command):
-    output = terminal.run(command, "--rounds 2 --threads 1 --small --json")
-    result = json.loads(output[output.index("{") :])
-    assert result["rounds_with_equal_drafts"] == len(result["rank_resident_gb"]) == 2
-    assert 3 * 2 <= result["experts_a_round"] <= 3 * 5 * 2
-    assert 0 < result["touched_gb"] < result["files_gb"]
 
 
 def counts_on_a_device(terminal, command):
@@ -417,14 +402,11 @@ MEASURING = {
     r"dspark plan": says("workers needed"),
     r"dspark bench spec .*--requests": expensive(finds_the_fastest),
     r"dspark bench spec": measures_speculation,
-    r"dspark bench peers": expensive(measures_peers),
     r"dspark bench random-model .*--hollow": expensive(says("wrote qwen.gguf, 16.81 GB")),
     r"dspark bench random-model": expensive(writes_a_random_model),
     r"dspark bench perplexity": measures_perplexity,
-    r"dspark bench deepseek-v4": expensive(measures_deepseek_v4),
     r"dspark bench device": expensive(counts_on_a_device),
     r"dspark bench offline": expensive(says("64 of 64 texts are equal", f"{TINY} --max-tokens 4 --repetitions 1")),
-    r"dspark bench wire": expensive(says("zmq", "--repetitions 8 --transports zmq")),
 }
 CHECKING = {
     r"dspark ls --suggest": says("free RAM"),

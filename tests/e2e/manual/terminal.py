@@ -16,7 +16,6 @@ import pytest
 
 from dspark.app.serving.local_worker import free_port
 from tests.support.processes import ROOT, WatchedProcess
-from tests.support.stand_in_peer import stand_in
 
 REPLACED = {
     r"HuggingFaceTB/[\w.-]+-GGUF": ("tiny.gguf", "it is a download of a GB"),
@@ -25,12 +24,7 @@ REPLACED = {
     r"2,14,26": ("0,2", "the tiny target has four layers"),
     r"ORG/(NAME|TARGET)|/path/to/model": ("tiny/target", "it is a placeholder"),
     r"ORG/DRAFTER": ("tiny/drafter", "it is a placeholder"),
-    r"/path/to/llama-server": (
-        "./llama-server",
-        "it is a placeholder, and tests/support/stand_in_peer.py takes its place",
-    ),
     r"\./my_codec --pipe": ("python -m dspark_proto.codec_pipe.testee", "it is the reader's own program"),
-    r"/var/tmp/": ("./", "a test writes only into its own folder"),
     r"\b\d+\.\d+\.\d+\.\d+\b": ("127.0.0.1", "every host is this one"),
 }
 """Words of a command: what takes their place, and why. Besides, each port of an address becomes a free one."""
@@ -41,7 +35,6 @@ REASONS = {
     "--threads --serve-args": "the other core runs other tests",
     "--max-context --draft-vocab": "the tiny target's are smaller than the default",
     "--prompt": "nobody types",
-    "--peer-model": "the mock llama-server reads no model",
     "--timeout": "a busy machine must not fail the test",
     "--json": "the test reads figures",
     "--tokens --blocks --rows --prompts --max-tokens --text --rounds --small": "the full size takes minutes",
@@ -77,7 +70,6 @@ class Terminal(ExitStack):
         links = {"tiny": pair.target.parent, ".venv": sys.prefix, "proto": ROOT / "proto", "checkout": ROOT}
         for name, place in links.items():
             (folder / name).symlink_to(place)
-        stand_in(folder)
         inherited = {k: v for k, v in os.environ.items() if not k.startswith(("MAKE", "MFLAGS", "PYTEST_", "XDG_"))}
         path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
         own = {"HOME": str(folder), "PATH": path, "HF_HUB_OFFLINE": "1", "OMP_NUM_THREADS": "1", "no_proxy": "*"}

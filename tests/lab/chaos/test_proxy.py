@@ -12,12 +12,12 @@ from dspark_proto import VerifierConnection
 from dspark_proto.frame import encode_frame
 from dspark_proto.messages import Ping, Stats
 from dspark_proto.transports import ClientTransport, open_client, open_server
-from tests.benchmarks.wire_peers import Layout
 from tests.lab.chaos import proxy_handle
 from tests.lab.chaos.proxy_handle import ProxyError, ProxyHandle
 from tests.support.process_status import process_state
 from tests.support.processes import wait_until
 from tests.support.relay_thread import RelayThread
+from tests.support.stub_drafter import Layout
 
 pytestmark = pytest.mark.system
 

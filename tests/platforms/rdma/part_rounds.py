@@ -8,9 +8,9 @@ from unittest.mock import patch
 import pytest
 
 from dspark_proto.transports import open_client
-from tests.benchmarks.wire import DENSE, SPARSE, Verifier
-from tests.benchmarks.wire_peers import stub_process
 from tests.platforms.rdma import cable
+from tests.support.stub_drafter import stub_process
+from tests.support.stub_verifier import DENSE, SPARSE, Verifier
 
 ROUNDS = int(os.environ.get("ROUNDS", 1000))
 DEADLINE_S = 1.0
@@ -23,7 +23,7 @@ def verifier(request):
     before = cable.registrations()
     with ExitStack() as stack:
         with patch.dict(os.environ, cable.WORKERS_END):
-            endpoint = stack.enter_context(stub_process(request.param, 1, "ucx", []))
+            endpoint = stack.enter_context(stub_process(request.param, 1, "ucx"))
         accepted = Verifier(stack.enter_context(closing(open_client(endpoint))), request.param, 1)
         assert cable.registrations() - before >= 4, "the probe has missed the staging"
         yield accepted
@@ -45,7 +45,7 @@ def test_the_bytes_go_through_rc_queue_pairs(verifier):
 def test_no_round_registers_memory_and_lost_packets_cost_no_deadline(verifier):
     registered, before = cable.registrations(), cable.counters()
     with cable.impaired("loss 0.3%"):
-        took = [verifier.round(verifier.prepare()).total for _ in range(ROUNDS)]
+        took = [verifier.round(verifier.prepare()) for _ in range(ROUNDS)]
     seen, registered = cable.counters() - before, cable.registrations() - registered
     late = sum(one > DEADLINE_S for one in took)
     print(

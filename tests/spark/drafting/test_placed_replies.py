@@ -12,8 +12,8 @@ from dspark_proto.transports import open_client, open_server
 from dspark_spark.drafting.draft_link import DraftLink
 from dspark_spark.drafting.leases import DraftLease, DraftRequest
 from dspark_spark.drafting.proposals import read_proposal
-from tests.benchmarks.wire import TAP_ROWS, Verifier
-from tests.benchmarks.wire_peers import DEPTH, TAP_LAYERS, TAP_WIDTH, TOKEN, Layout, StubDrafter
+from tests.support.stub_drafter import DEPTH, TAP_LAYERS, TAP_WIDTH, TOKEN, Layout, StubDrafter
+from tests.support.stub_verifier import TAP_ROWS, Verifier
 
 LAYOUT = Layout("dense", 0, 20_000)
 LIMIT_S = 20.0
@@ -66,7 +66,7 @@ def test_the_benchmarks_verifier(endpoint: str) -> None:
     client = open_client(endpoint)
     verifier = Verifier(client, LAYOUT, 2)
     for _ in range(3):
-        assert verifier.round(verifier.prepare()).total > 0
+        assert verifier.round(verifier.prepare()) > 0
     assert verifier.reply_bytes > 2 * DEPTH * 4 * LAYOUT.vocab_size
     assert verifier.step_bytes > 2 * TAP_ROWS * len(TAP_LAYERS) * TAP_WIDTH * 2
     assert sum(verifier.connection.counters.values()) == 0

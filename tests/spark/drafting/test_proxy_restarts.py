@@ -11,7 +11,7 @@ from dspark_spark.drafting.link.channel import LinkChannel
 from dspark_spark.drafting.pool_members import PoolMember
 from dspark_spark.monitoring.link_reporter import LinkReporter
 from dspark_spark.monitoring.metrics import ServerMetrics
-from tests.benchmarks.wire import SPARSE
+from tests.support.stub_verifier import SPARSE
 
 
 def test_restarts_back_off_and_each_is_logged_and_counted_once(monkeypatch, caplog):

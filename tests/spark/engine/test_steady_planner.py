@@ -13,9 +13,9 @@ from dspark_spark.engine.pacing.depth import DepthPlanner, StepTiming
 from dspark_spark.engine.pacing.pass_times import PassTimes
 from dspark_spark.engine.prompt_lookup.choice import choose_depths_by_gain
 from dspark_spark.engine.prompt_lookup.proposer import LookupDrafts
-from tests.benchmarks.bench_graph_replays import STEP_S, Gpu, serve_on_gpu
-from tests.benchmarks.bench_simulated_servers import SCENARIOS, Machine, simulate
 from tests.dspark.drafters.mtp.heads import parts_of
+from tests.spark.engine.assumed_gpu import STEP_S, Gpu, serve_on_gpu
+from tests.spark.engine.simulated_servers import SCENARIOS, Machine, simulate
 from tests.support.rig import build_rig, plain_settings
 
 PROMPT = range(20)

@@ -19,7 +19,7 @@ from dspark.process.children.signals import exit_on_signals
 from dspark.random_models.random_gguf import published_sizes_of
 from tests.benchmarks.jobs.gpu.catalogue import JOBS, SAMPLED_STEP, USELESS_DRAFTER, Drafting
 from tests.benchmarks.jobs.gpu.setting import PAGE, RESULT_FILES, TABLE, GpuSetting
-from tests.benchmarks.llama_servers import LLAMA, Peer
+from tests.benchmarks.llama_servers import LLAMA, find_program
 
 TIMED_JOBS = tuple(job.name for job in JOBS)
 ALL_JOBS = ("tests", "doctor", "smollm2", *TIMED_JOBS, "profile", "chat")
@@ -75,8 +75,8 @@ def check_gpu(setting: GpuSetting, job_names: Sequence[str], llama_server: str |
     if not re.fullmatch(r"cuda(:[0-9]+)?", setting.device):
         raise UserError(f"--device {setting.device}: use cuda, or one GPU such as cuda:1")
     published_sizes_of(setting.sizes, layers=None)
-    peer = Peer.of(LLAMA, llama_server, "", (), None)
-    steps = list(plan_steps(setting, choose_jobs(job_names), peer.program if peer else None))
+    llama_program = find_program(LLAMA, llama_server) if llama_server else None
+    steps = list(plan_steps(setting, choose_jobs(job_names), llama_program))
     try:
         Path(setting.result_folder).mkdir(parents=True, exist_ok=True)
         for name in RESULT_FILES:  # an earlier run's figure must not pass for this one's

@@ -3,7 +3,6 @@
 Each part launches real processes in a private network namespace, and prints its rows of the table.
 
 - `affinity` counts the tokens that interleaved chats cost on two replicas and on one.
-- `speed` times two replicas against one, and the router's share of TTFT. It needs an idle machine.
 - `chaos` upgrades, scales and kills under load. It fails if a token is wrong, or if a request fails or is cut
   at any other time than when the router itself is killed.
 """
@@ -19,7 +18,6 @@ import tempfile
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
-from itertools import cycle
 from pathlib import Path
 
 import httpx
@@ -37,7 +35,6 @@ SYSTEM_PROMPT = (
     "You are a patient teacher. Answer in plain words, give an example, and say so when you are unsure. " * 5
 )
 TURNS = 6
-STREAMS = 16
 MIN_REQUESTS = 1000
 LONG_STREAM_S = 60
 SPEED_PROBE_TOKENS = 500
@@ -133,46 +130,6 @@ def affinity(operator, options, rng):
             report(f"/v1/{api}: the busier replica's share of the requests", f"{max(requests) / sum(requests):.0%}")
 
 
-def time_streams(client, urls, rng):
-    """Return the seconds in which `STREAMS` clients get one answer each, to prompts that are not cached."""
-    chats = [[user_message(f"{rng.randrange(100, 1000)} facts on {rng.choice(TOPICS)}?")] for _ in range(STREAMS)]
-    began = time.monotonic()
-    with ThreadPoolExecutor(STREAMS) as clients:
-        outcomes = list(clients.map(lambda url, chat: stream_chat(client, url, APIS[0], chat, 48), cycle(urls), chats))
-    assert all(outcome.is_complete for outcome in outcomes)
-    return time.monotonic() - began
-
-
-def time_first_token(client, url):
-    history = [user_message("Hi"), {"role": "assistant", "content": "Hello."}, user_message("Why is ice cold?")]
-    outcome = stream_chat(client, url, APIS[0], history, 1, SYSTEM_PROMPT)
-    return outcome.first_text_at - outcome.sent_at
-
-
-def speed(operator, options, rng):
-    with operator.cluster(replicas=2):
-        for index, core in enumerate(sorted(os.sched_getaffinity(0))[:2]):
-            for thread in operator.process(f"main-{index}").threads():
-                os.sched_setaffinity(thread.id, {core})
-        direct = operator.replica("main-0")["url"]
-        arms = {"one": [direct], "with": [URL], "without": [direct, operator.replica("main-1")["url"]]}
-        time_streams(operator.client, [URL], rng)  # both replicas touch their memory
-        runs = [
-            {arm: time_streams(operator.client, arms[arm], rng) for arm in rng.sample(list(arms), len(arms))}
-            for _ in range(15)
-        ]
-        for arm in ("with", "without"):
-            ratios = [seconds["one"] / seconds[arm] for seconds in runs]
-            report(f"throughput at {STREAMS} streams, two replicas {arm} the router over one", summarise(ratios))
-
-        assert operator.apply(replicas=1) == 0  # both arms must reach the same replica
-        added_ms = []
-        for _ in range(200):
-            seconds = {url: time_first_token(operator.client, url) for url in rng.sample([direct, URL], 2)}
-            added_ms.append(1000 * (seconds[URL] - seconds[direct]))
-        report("TTFT that the router adds, ms", summarise(added_ms))
-
-
 def make_sender(client, topics, max_tokens, rng):
     """Fetch the undisturbed answers now, and return a function that asks for one again and compares it."""
     chats = [[user_message(f"Write about {topic}.")] for topic in topics]
@@ -260,7 +217,7 @@ def chaos(operator, options, rng):
 
 
 def main():
-    parts = {part.__name__: part for part in (affinity, speed, chaos)}
+    parts = {part.__name__: part for part in (affinity, chaos)}
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("parts", nargs="*", default=list(parts), metavar="PART")
     parser.add_argument("--target", default="embedded", help="a model that is on this machine already")

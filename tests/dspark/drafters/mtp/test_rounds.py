@@ -1,17 +1,9 @@
 """An MTP head behind the wire, for a target with a recurrent state: drafts are accepted, and no text changes."""
 
-from types import SimpleNamespace
-
 import pytest
 
-from dspark.drafters.kind import LoadSettings
-from dspark.errors import UserError
 from dspark.random_models.tiny_pair import write_target_with_mtp_head
-from dspark.targets.outline import open_outline
 from dspark_spark.drafting.kept_contexts import KeptContexts
-from dspark_workers.chain import ChainSampler
-from dspark_workers.slots import DraftSlots
-from tests.benchmarks import mtp_round
 from tests.dspark.drafters.mtp.heads import Named, parts_of
 from tests.e2e.roles import await_workers, drafted, role, verifier
 from tests.support.rig import CLOCK, build_rig, plain_settings
@@ -95,34 +87,3 @@ def test_a_bare_worker_and_a_bare_verifier_agree(good):
     ):
         await_workers(client, 1)
         drafted(client)
-
-
-def test_the_benchmark_times_a_round_beside_a_row(parts, good, monkeypatch):
-    """The clock advances only with the work. The warm-up is slow, and so is one of the eight repetitions."""
-    drafting_ms = iter([500, 4, 4, 4, 44, 4, 4, 4, 4])
-
-    def takes(owner, method, milliseconds):
-        work = getattr(owner, method)
-
-        def timed(*given, **named):
-            CLOCK.advance(milliseconds(*given) / 1000)
-            return work(*given, **named)
-
-        monkeypatch.setattr(owner, method, timed)
-
-    monkeypatch.setattr(mtp_round, "time", SimpleNamespace(perf_counter=CLOCK.now_s))
-    takes(type(parts.model), "forward", lambda model, cache, segments: 8 + 2 * len(segments[0].tokens))
-    takes(ChainSampler, "sample", lambda *_: next(drafting_ms))
-    takes(DraftSlots, "extend", lambda slots, slot, start, taps: len(taps))
-    loading, outline = LoadSettings("cpu", "packed", 1, 64, 1, stop_below=0.0), open_outline(str(good))
-    assert mtp_round.run(parts.model, str(good), outline, loading, 20, 8, PROMPT, 3) == {
-        "context": 20,
-        "ms, a plain row": 10,
-        "ms, 3 drafts": 9,
-        "ms, verifying them": 18.5,  # four rows, and the taps of one to four that are kept
-        "ratio_round_to_row": 2.75,
-        "median of that ratio": 2.3,
-        "quartiles of that ratio": [2.2, 2.3, 2.4],
-    }
-    with pytest.raises(UserError, match="take 9040 positions"):
-        mtp_round.run(parts.model, str(good), outline, loading, 9000, 8, PROMPT, 3)

@@ -20,7 +20,6 @@ from dspark.targets.source import open_target
 from dspark_proto import Lane
 from dspark_workers import draft_savings, server
 from dspark_workers.chain import ChainSampler, ProposalBuilder
-from tests.benchmarks import packed_probes
 from tests.dspark.drafters.translation.vocabularies import copy_with_another_token
 from tests.support.settings import worker_settings
 
@@ -215,7 +214,7 @@ def test_a_text_that_keeps_leaving_the_shortlist_gets_the_whole_vocabulary():
 def test_only_a_draft_model_that_a_small_target_waits_for_gets_five_bits(sibling, packed_pair, tmp_path, monkeypatch):
     def weight_bytes(drafter=sibling, **options):
         settings = worker_settings("tcp://127.0.0.1:0", str(packed_pair.target), drafter, dtype="packed", **options)
-        return packed_probes.dense_weight_bytes(server.build(settings)._sampler.drafter._contexts._model)
+        return server.build(settings)._sampler.drafter._contexts._model.read_weights()
 
     in_eight_bits = weight_bytes()
     assert weight_bytes(parent_pid=1) < 0.75 * in_eight_bits

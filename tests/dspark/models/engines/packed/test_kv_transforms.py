@@ -159,10 +159,10 @@ def test_the_logits_are_finite_exactly_if_the_keys_weights_are(weight):
 @pytest.mark.slow
 @pytest.mark.parametrize("variant", ["unread-biases", "biases", "channels-times-32"])
 def test_a_published_model_with_outliers_keeps_its_perplexity(variant, tmp_path):
-    from tests.benchmarks import bench_kv_cache_quality as quality  # it imports torch
+    from tests.dspark.models.engines.packed import planted_outliers  # it imports torch
 
-    ids = open_target(quality.MODEL).tokenizer().encode(OWN_TEXT.read_text("utf-8"))[:512]
-    folder = quality.write_variant(variant, tmp_path / variant)
-    (_, untransformed_divergence), (perplexity_rise, divergence) = quality.measure(folder, ids)
+    ids = open_target(planted_outliers.MODEL).tokenizer().encode(OWN_TEXT.read_text("utf-8"))[:512]
+    folder = planted_outliers.write_variant(variant, tmp_path / variant)
+    (_, untransformed_divergence), (perplexity_rise, divergence) = planted_outliers.measure(folder, ids)
     assert perplexity_rise < 0.005
     assert divergence < 0.0015 < untransformed_divergence

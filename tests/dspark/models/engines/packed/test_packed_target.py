@@ -1,6 +1,5 @@
 """The compiled pass against torch's network on the same weights, and the independence of its rows."""
 
-import ctypes
 import multiprocessing
 import weakref
 from copy import replace
@@ -24,7 +23,6 @@ from dspark.native import step_library
 from dspark.random_models.tiny_pair import write_target
 from dspark.targets.loading import PACKED, PACKED16, load_for_serving
 from dspark.targets.source import GgufSource, open_target
-from tests.benchmarks import packed_probes, step
 from tests.dspark.models.stored import from_tensor
 
 pytestmark = pytest.mark.skipif(step_library.library() is None, reason="the compiled pass is not built")
@@ -229,27 +227,8 @@ def test_logits_of_a_row_that_is_not_there_are_refused(source) -> None:
         model.forward(model.new_cache(1, 8), [Segment(0, 0, (1, 2))], logit_rows=[2])
 
 
-def test_the_benchmark_of_steps_reads_the_weights_that_a_pass_reads(source) -> None:
+def test_the_probe_of_bandwidth_reads_the_weights_that_a_pass_reads(source) -> None:
     model = packed(source)
     matrices = {name: t.data.nbytes for name, t in source.stored() if len(t.shape) == 2}
     looked_up = 0 if source.config.tied_embeddings else matrices["model.embed_tokens.weight"]
     assert model.read_weights() == pytest.approx(sum(matrices.values()) - looked_up, rel=0.02)
-    multiplied = [t.shape for name, t in source.stored() if name in matrices and not (looked_up and "embed" in name)]
-    assert packed_probes.benchmark_multiplications(model, 6) == 6 * sum(
-        outputs * inputs for outputs, inputs in multiplied
-    )
-    result = step.run(model, context=8, repetitions=1, text=range(50))
-    assert {"ms, 1 row(s)", "ms, 16 requests", "ratio_step_to_reading", "ratio_6_rows_to_multiplying"} <= set(result)
-
-
-def test_the_benchmark_of_a_slowed_thread_leaves_the_bits(source) -> None:
-    model, segments = packed(source), [Segment(0, 0, range(9))]
-    before = model.forward(model.new_cache(1, 16), segments).logits.copy()
-    assert step.slowed(model, context=8, repetitions=1, text=range(50))["over ideal, prompt"] > 0
-    model.use_threads(2)
-    packed_probes.slow_last_thread(model, work_ns := ctypes.c_int64())
-    assert np.array_equal(model.forward(model.new_cache(1, 16), segments).logits, before)
-    counted = work_ns.value
-    packed_probes.slow_last_thread(model, None)
-    model.forward(model.new_cache(1, 16), segments)
-    assert work_ns.value == counted > 0
