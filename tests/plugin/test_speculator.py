@@ -13,9 +13,8 @@ import torch
 from dspark.errors import UserError
 from dspark.process.memory import host_memory
 from dspark_vllm import versions
-from tests.benchmarks import bench_plugin_prefill
-from tests.benchmarks.plugin_memory import _private_bytes
 from tests.lab.fake_cuda import FakeCuda
+from tests.plugin import long_prompts
 
 pytestmark = pytest.mark.system
 
@@ -24,12 +23,12 @@ WORKER = "tcp://127.0.0.1:7777"
 
 @pytest.fixture(autouse=True)
 def vllm():
-    with bench_plugin_prefill.mock_vllm():
+    with long_prompts.mock_vllm():
         yield
 
 
 def new_speculator(pair, **options):
-    config = bench_plugin_prefill.vllm_config(str(pair.target), str(pair.drafter), WORKER, depth=4, **options)
+    config = long_prompts.vllm_config(str(pair.target), str(pair.drafter), WORKER, depth=4, **options)
     return importlib.import_module("dspark_vllm.speculator").RemoteSpeculator(config, torch.device("cuda"), None)
 
 
@@ -37,9 +36,9 @@ def new_speculator(pair, **options):
 def test_only_an_integrated_gpu_gets_the_tap_memory_before_the_model_loads(tiny_pair, is_integrated, resident_mib):
     with FakeCuda(is_integrated=is_integrated):
         new_speculator(tiny_pair, tap_memory_gib=0.001)  # imports what it needs
-        before = _private_bytes()
+        before = long_prompts.private_bytes()
         speculator = new_speculator(tiny_pair, tap_memory_gib=0.25)
-        assert (_private_bytes() - before) / 2**20 == pytest.approx(resident_mib, abs=64)
+        assert (long_prompts.private_bytes() - before) / 2**20 == pytest.approx(resident_mib, abs=64)
         speculator.shutdown()
 
 
@@ -67,6 +66,6 @@ def test_qwen4_is_refused_with_a_remedy_before_vllm_refuses_it(method, architect
 @pytest.mark.slow
 @pytest.mark.parametrize("window", ["0", "2048"])
 def test_two_long_prompts_add_almost_no_memory_on_an_integrated_gpu(window):
-    command = [sys.executable, bench_plugin_prefill.__file__, "--window", window]
+    command = [sys.executable, long_prompts.__file__, window]
     found = json.loads(subprocess.run(command, stdout=subprocess.PIPE, check=True).stdout)
     assert found["growth_mib"] < 64 < found["start_mib"]
