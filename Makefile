@@ -30,7 +30,7 @@ DEFERRED = $(VENV)/deferred-tests.txt
 # Serving needs no test tools, but an environment that has them will do.
 SERVABLE = $(or $(wildcard $(READY)),$(VENV)/.servable)
 
-.PHONY: setup torch optional serve chat test test-deferred test-system test-page test-all test-expensive test-slow test-rdma test-windows check lint types layout format reference docs coverage ci bench gpu-check installed wheels prove release-check clean
+.PHONY: setup torch optional serve chat test test-deferred test-system test-page test-all test-expensive test-slow test-long test-isolated test-processors test-rdma test-windows soak-joined soak-stages soak-replicas fuzz check lint types layout format reference docs coverage ci bench gpu-check installed wheels prove release-check clean
 
 setup: $(READY)
 
@@ -63,6 +63,8 @@ chat: $(SERVABLE)
 CACHING = PYTHONDONTWRITEBYTECODE=
 # JOBS processes share the test files; a file's tests stay together, because its servers are made once.
 PYTEST = $(CACHING) $(BIN)/python -m pytest -n $(JOBS) --dist loadfile --no-loadscope-reorder --durations $(SLOWEST) -rfEs
+# Runs the command that follows it with no network but loopback. Root needs no user namespace, and can so nest others.
+ISOLATED = unshare --net $(if $(filter 0,$(shell id -u)),,--map-root-user) sh -c 'ip link set lo up && HF_HUB_OFFLINE=1 exec "$$@"' sh
 USUAL_TESTS = not slow and not install
 
 QUICK_TESTS = not system and $(USUAL_TESTS) and not expensive
@@ -88,10 +90,10 @@ $(VENV)/.browser: pyproject.toml | $(READY)
 	$(PIP) -r $(VENV)/browser.txt
 	@touch $@
 
-# The chat page in Chromium, which gets no network but loopback. Needs Linux, and `chromium` on the PATH.
+# The chat page in Chromium, which gets no network but loopback. Needs Linux, and `chromium-headless-shell` or `chromium`.
 test-page: JOBS ?= 2
 test-page: $(VENV)/.browser
-	unshare --net --map-root-user sh -c 'ip link set lo up && $(PYTEST) -m slow tests/e2e/page'
+	$(ISOLATED) env $(PYTEST) -m slow tests/e2e/page
 
 # The repeats, which CI leaves out.
 test-expensive: setup
@@ -149,15 +151,15 @@ coverage: setup
 	$(BIN)/coverage report
 
 # What continuous integration runs. The short checks come first, so that their failure shows within minutes.
+# mypy and Sphinx use one core each, so they run beside tests.
 # `make test` runs as in a fresh clone, before any package that it does not install itself.
 # A test that misses one of the packages in TESTS_REQUIRE fails instead of being skipped. .ci/run adds `all` to it.
 ci: export TESTS_REQUIRE += dflash llama_cpp $(if $(filter Linux,$(shell uname -s)),ucxx)
-ci: lint
-	$(MAKE) -j 2 types coverage
-	TESTS_DEFER_TO=$(DEFERRED) $(MAKE) test
+ci: lint coverage
+	TESTS_DEFER_TO=$(DEFERRED) $(MAKE) -j 2 types test SLOWEST=20
 	$(MAKE) optional $(VENV)/.docs
 	$(MAKE) -j 2 docs test-deferred
-	$(MAKE) test-system SLOWEST=40
+	$(MAKE) test-system SLOWEST=60
 
 bench: setup
 	$(BIN)/dspark bench spec
@@ -185,6 +187,43 @@ wheels:
 test-slow: setup
 	$(BIN)/python -m pytest -m slow
 
+# The tests of one part that CI leaves out. Most seeds of random traffic are left to `make test-slow`.
+#   make test-long TESTS=tests/dspark/parallel
+FEW_SEEDS = (not (many_runs_match or they_do_with_every) or [0-) and (not (any_traffic or a_scope_cannot_tell or no_step_changes) or 0] or 5])
+LONG_TESTS = $(CACHING) $(BIN)/python -m pytest -ra -m "slow or expensive or install" -k "$(FEW_SEEDS)" $(or $(TESTS),$(error name files or folders in TESTS))
+test-long: setup
+	$(LONG_TESTS)
+
+# The same, for tests that start another project's program. Download their models first.
+test-isolated: setup
+	$(ISOLATED) env $(LONG_TESTS)
+
+# All known bits on emulated processors. One test runs the wheel for ARM, which must be of this commit.
+test-processors: setup
+	$(MAKE) wheels PLATFORMS=manylinux_2_17_aarch64
+	tests/dspark/native/install_arm_python.sh
+	$(MAKE) test-long TESTS=tests/dspark/native/test_other_processors.py
+
+# The soaks look for leaks, and need root. Under this load, half an hour has enough requests for a leak to show.
+SHORT_SOAK = --pause 0.3 --fault-every 60 --minutes 30
+soak-joined: optional
+	$(ISOLATED) $(BIN)/dspark chaos --scenario joined-endurance --concurrency 3 --deadline 600 $(SHORT_SOAK) --report runs/$@
+
+soak-stages: setup
+	$(BIN)/python -m tests.dspark.soak stages $(SHORT_SOAK) --report runs/$@
+
+# It leaves the processor mostly idle, so other checks can run beside it.
+soak-replicas: setup
+	$(BIN)/python -m tests.dspark.soak replicas --pause 3 --fault-every 120 --minutes 120 --report runs/$@
+
+# Damaged frames, model files and images.
+fuzz: optional
+	$(BIN)/dspark fuzz --frames 250000 --out runs/fuzz/wire
+	$(BIN)/python -m tests.lab.damaged_files.campaign --seed 1 --cases 10000 --out runs/fuzz/model-files
+	$(BIN)/python -m tests.lab.input_fuzzing.image_input --seed 1 --cases 10000 --out runs/fuzz/images
+	$(BIN)/python -m tests.lab.input_fuzzing.rank_frames --seed 1 --cases 5000 --out runs/fuzz/ranks
+	$(BIN)/python -m tests.lab.input_fuzzing.rank_frames --seed 2 --cases 1000 --sanitize --out runs/fuzz/ranks-sanitized
+
 # The UCX transport on real verbs, in an emulated machine with Soft-RoCE. Needs Debian 12 on x86-64, and `make optional`.
 #   make test-rdma [PARTS="rounds serving faults conformance transport proxy"]
 test-rdma: setup
@@ -201,10 +240,10 @@ test-windows: setup
 prove: setup
 	$(BIN)/dspark prove
 
-# Every check that `make ci` leaves out. It takes hours, and goes on where an earlier run on this product has stopped.
-#   make release-check [CHECKS="prove slow-*"]
-release-check: optional
-	set -f; exec $(BIN)/python -m tests.tooling.release $(CHECKS)
+# The release gate, in at most two hours on two cores. It goes on where an earlier run on this commit has stopped.
+#   make release-check [CHECKS="--again simulator"]
+release-check: setup
+	exec $(BIN)/python -m tests.tooling.release $(CHECKS)
 
 # VENV may come from the shell's environment, and name a folder that has nothing to do with dspark.
 clean:

@@ -1,6 +1,7 @@
 """Writes what an interrupted `dspark run-batch` leaves. Its output is the only state from which it resumes."""
 
 import json
+import os
 import subprocess
 import sys
 from pathlib import Path
@@ -21,6 +22,17 @@ def run(folder, url):
     """Run or resume the batch in `folder`, and return its exit status."""
     files = ("--input-file", folder / INPUT_FILE, "--output-file", folder / OUTPUT_FILE)
     return subprocess.run([sys.executable, "-m", "dspark.cli", "run-batch", *files, "--url", url]).returncode
+
+
+def report_torch_of_0_10_0(scratch, monkeypatch):
+    """Make new processes report the version of torch beside which 0.10.0 was recorded.
+
+    That release's replies have no identity, and are recognised by a fingerprint that covers this version.
+    """
+    metadata = scratch / "packages" / "torch-2.16.0.dist-info"
+    metadata.mkdir(parents=True)
+    (metadata / "METADATA").write_text("Metadata-Version: 2.1\nName: torch\nVersion: 2.16.0\n")
+    monkeypatch.setenv("PYTHONPATH", str(metadata.parent), prepend=os.pathsep)
 
 
 def read_lines_by_id(folder):

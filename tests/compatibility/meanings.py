@@ -20,12 +20,13 @@ from dspark.app.options import binding
 from dspark_spark.http.anthropic.request import MessageRequest
 from dspark_spark.http.decisions.request import DecisionRequest, SystemOneRequest
 from dspark_spark.http.infill.request import InfillRequest
-from dspark_spark.http.rerank.request import RerankRequest
+from dspark_spark.http.rerank.request import RerankRequest, ScoreRequest
 from dspark_spark.http.responses.request import ResponseRequest
 from dspark_spark.requests import schema
 
 CHAT = [{"role": "user", "content": "hello"}]
 RERANK_PATHS = ("/v1/rerank", "/v2/rerank", "/rerank")
+SCORE_PATHS = ("/v1/score", "/score")
 OPENAI_QUESTIONS = [
     {"type": "predicate", "instructions": "Angry?", "name": "angry"},
     {"type": "choice", "instructions": "Team?", "choices": [{"value": "a"}, {"value": "b"}]},
@@ -54,15 +55,19 @@ BODIES = {
     "/detokenize": {"tokens": [1, 2]},
     "/v1/embeddings": {"input": ["a b", "c"]},
     **{path: {"query": "a", "documents": ["a b", "c"]} for path in RERANK_PATHS},
+    **{path: {"queries": "a", "documents": ["a b", "c"]} for path in SCORE_PATHS},
     "/v1/decisions": {"input": "hello", "questions": OPENAI_QUESTIONS},
     "/v1/systemone": {"state": "hello", "questions": TYPESAFE_QUESTIONS},
     "/models/unload": {"model": "alias"},
+    "/collective_rpc": {"method": "reload_weights", "kwargs": {"weights_path": "step-1"}, "timeout": 60},
+    "/abort_requests": {"request_ids": ["unknown"]},
 }
 FORMS = {
     "streamed": {"stream": True},
     "with-progress": {"return_progress": True},
     "for-own-chat": {"dspark_chat": True, "dspark_token_origins": True},
     "shortened": {"dimensions": 8, "encoding_format": "base64"},
+    "as-tei": {"documents": None, "texts": ["a b", "c"], "raw_scores": True, "return_text": True},
 }
 """The further fields of a request, by the word that follows its path in a route's name."""
 
@@ -82,7 +87,7 @@ def request_fields():
 
     models = (schema.ChatRequest, schema.CompletionRequest, schema.TokenizeRequest, schema.DetokenizeRequest)
     models += (ResponseRequest, MessageRequest, InfillRequest, schema.EmbeddingRequest)
-    models += (RerankRequest, DecisionRequest, SystemOneRequest)
+    models += (RerankRequest, ScoreRequest, DecisionRequest, SystemOneRequest)
     return sorted({path for model in models for path in below(model, model.__name__)})
 
 

@@ -38,6 +38,7 @@ from tests.compatibility import (
     embedding_server,
     everyday_state,
     generated_keys,
+    kubernetes_secret,
     meanings,
     moved_stream,
     real_prefixes,
@@ -45,6 +46,7 @@ from tests.compatibility import (
     stored_prefixes,
     stored_state,
     surface,
+    trainer_routes,
     user_data,
     weight_digests,
 )
@@ -55,7 +57,7 @@ from tests.dspark.app.router.routers import private_network
 from tests.lab.command_reference import VARIABLES
 from tests.support.drafts import compatibility
 from tests.support.processes import wait_until
-from tests.tooling.release.results import Checkout
+from tests.tooling.release import checkout
 
 HERE = ROOT / "tests" / "compatibility"
 TARGETS = {"target": "4975fc1/target", "small-target": "0.1.0/target"}
@@ -85,11 +87,11 @@ EMBEDDING_ROUTES = [
     "POST /tokenize",
     *(f"GET /{path}" for path in ("v1/models", "health", "ready", "version", "metrics", "docs", "openapi.json")),
 ]
-RERANK_ROUTES = [f"POST {path}" for path in meanings.RERANK_PATHS]
+RERANK_ROUTES = [*(f"POST {path}" for path in (*meanings.RERANK_PATHS, *meanings.SCORE_PATHS)), "POST /rerank as-tei"]
 READING_ROUTES = [*RERANK_ROUTES, "POST /v1/decisions", "POST /v1/systemone"]
 """The routes on which a language model answers with probabilities."""
 GATEWAY_CONFIG = "threads: 1\nmodels:\n  target: {served-model-name: [alias], max-context: 128}\n"
-MACHINE = "target: target\nthreads: 1\nslots: 4\nmax-context: 128\nlog_format: json\n"
+MACHINE = "target: target\nthreads: 1\nslots: 4\nmax-context: 128\nlog_format: json\ncheckpoint-line: run-7\n"
 ENDPOINT = """\
 served-model-name: [mine, default]
 fixed-depth: true
@@ -130,6 +132,10 @@ progress-deadline-s: 300
 no-api-key: yes
 private-network: yes
 allow-zero-weights: yes
+gpu-memory-utilization: 0.8
+logprobs-mode: processed_logprobs
+weights-dir: checkpoints
+weights-key-file: trainer.key
 """
 SERVE_ONLY = """\
 draft-shortlist: 64
@@ -163,7 +169,8 @@ CONFIGS = {
     "spark": MACHINE + ENDPOINT + "worker: [tcp://127.0.0.1:7777, tcp://127.0.0.1:7778]\nsecret-file: link.secret\n",
     "worker": MACHINE
     + DRAFTING
-    + "drafter: mtp:head\nlisten: tcp://127.0.0.1:7777\nengine: packed\ndraft-shortlist: 0\ndraft-reach: 1024\n",
+    + "drafter: mtp:head\nlisten: tcp://127.0.0.1:7777\nengine: packed\ndraft-shortlist: 0\ndraft-reach: 1024\n"
+    + "api-key-file: api.keys\npublic-metrics: yes\n",
     "train": "target: target\noutput: run\ntokens: 2500\nblocks: 1000\nlayers: 1\ntaps: '0'\nblock: 3\nrank: 32\n"
     "draft-vocab: 64\nlearning-rate: 2e-3\nrows: 8\nseed: 5\nthreads: 1\ncompact: true\nphrases: yes\n",
 }
@@ -220,6 +227,18 @@ CLUSTER_WITH_CANARY = {
     "groups": {"main": {"port": 8000}},
     "workers": {"pool": {"replicas": 2}, "canary": {"drafter": "retrained"}},
 }
+CLUSTER_WITH_MODELS = {
+    "target": "model.gguf",
+    "public_metrics": True,
+    "secrets": {"api_key_file": "api.keys", "weights_key_file": "trainer.key"},
+    "router": {"port": 8000},
+    "groups": {
+        "chat": {"replicas": 2, "weights_dir": "checkpoints", "checkpoint_line": "run-7"},
+        "on-gpu": {"target": "large", "device": "cuda", "engine": "cuda", "gpu_memory_utilization": 0.8},
+        "embed": {"target": "embedder", "served_model_name": "vectors"},
+    },
+    "workers": {"pool": {"checkpoint_line": "run-7", "api_key_file": "workers.keys"}},
+}
 PYTHON_API = [f"dspark.{name}" for name in EXPORTED_BY_DSPARK if name != "__version__"]
 SMALL_RUN = surface.TRAINING | {"tokens": 100, "rows": 2}
 """Fewer tokens than the command takes, since each stores the target's 128 likeliest."""
@@ -249,11 +268,13 @@ def write_files():
     Path("clusters/with-router.yaml").write_text(yaml.safe_dump(CLUSTER_WITH_ROUTER))
     Path("clusters/with-routers-and-stages.yaml").write_text(yaml.safe_dump(CLUSTER_WITH_ROUTERS_AND_STAGES))
     Path("clusters/with-canary.yaml").write_text(yaml.safe_dump(CLUSTER_WITH_CANARY))
+    Path("clusters/with-models.yaml").write_text(yaml.safe_dump(CLUSTER_WITH_MODELS))
     Path("clusters/with-head.yaml").write_text(yaml.safe_dump(CLUSTER_WITH_HEAD))
     Path("clusters/with-lenders.yaml").write_text(yaml.safe_dump(CLUSTER_WITH_LENDERS))
     shutil.make_archive("vectors", "zip", ROOT / "proto" / "vectors")
     Path("tiny.yaml").write_text(yaml.safe_dump(CLUSTER))
     shutil.copy(ROOT / "docs" / "reference" / "drafting-client.md", "drafting-client.txt")
+    kubernetes_secret.record()
     write_runs()
     dspark("export", "run/checkpoint", "drafter.gguf", "--target", "target")
     dspark("outline", "target", "outline", "--digest-whole-files")
@@ -292,8 +313,8 @@ def shown_imports():
     return sorted({f"{module}:{name}" for module, names in found for name in names.split(", ")})
 
 
-def answered(address, routes, *, has_remote_worker=False):
-    with httpx.Client(base_url=address, timeout=120, trust_env=False) as client:
+def answered(address, routes, *, has_remote_worker=False, headers=None):
+    with httpx.Client(base_url=address, headers=headers, timeout=120, trust_env=False) as client:
         answers = {route: meanings.answer(client, route) for route in routes}
         if has_remote_worker:
             # The round trip has no series until the engine has been idle for long enough to measure it.
@@ -360,6 +381,8 @@ def write_offered():
     with serving_alone(Path("target").absolute()) as url:
         reading = answered(url, READING_ROUTES)
         batch_output.record(url)
+    with trainer_routes.running(Path("target").absolute()) as url:
+        trainer = answered(url, trainer_routes.ROUTES, headers=trainer_routes.HEADERS)
     found = {
         "variables": sorted(name for name in VARIABLES if name.startswith(("DSPARK_", "VLLM_"))),
         "options": list(offered(app)),
@@ -380,6 +403,9 @@ def write_offered():
         "embeddings": embeddings,
         "cross_encoder": cross_encoder,
         "reading": reading,
+        "trainer": trainer,
+        "checkpoint_line": stored_state.describe_checkpoint_line("target"),
+        "status_token": stored_state.derive_status_token(),
         "generated_keys": generated_keys.record(),
         "weights_digest": weight_digests.record(Path("target/model.safetensors")),
         "moved_stream": moved_stream.begin(Path("target").absolute()),
@@ -434,15 +460,15 @@ def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("folder", nargs="?", type=Path, metavar="FOLDER")
     trial_folder = parser.parse_args().folder
-    checkout = Checkout.read(ROOT)
-    if checkout.is_dirty and not trial_folder:
+    commit = checkout.read_commit(ROOT)
+    if checkout.list_uncommitted_paths(ROOT) and not trial_folder:
         parser.error("the checkout has changes: commit them, or give a FOLDER for a trial")
-    output = trial_folder or HERE / str(checkout)
+    output = trial_folder or HERE / commit
     if output.exists():
         parser.error(f"{output} exists already, and a recording is never replaced")
     record(output.absolute())
     if not trial_folder:
-        RELEASES_FILE.write_text(f"{RELEASES_FILE.read_text()}{checkout}\n")
+        RELEASES_FILE.write_text(f"{RELEASES_FILE.read_text()}{commit}\n")
     print(f"recorded {output}")
 
 

@@ -19,8 +19,10 @@ from typer.testing import CliRunner
 from dspark.app.cli import app
 from dspark.app.pairing.compute.layer_files import LayerFiles
 from dspark.app.pairing.network.store import PairingStore
-from dspark.drafters.answers.folder import AnswerFile
+from dspark.drafters.answers.folder import AnswerFile, identify_target
 from dspark.drafters.answers.memory import AnswerMemory
+from dspark.process.access import status_token
+from dspark.targets.checkpoint_line import in_line
 from dspark.targets.source import open_target
 from tests.compatibility.record_wire import ROOT, environment_for, started
 from tests.dspark.app.pairing.conftest import free_place
@@ -115,3 +117,14 @@ def read_answers(folder, pair):
             scopes = {str(scope): " ".join(map(str, tokens)) for scope, tokens in memory.contents()}
             found[role] = {"secret": file.secret.hex(), "scopes": scopes}
     return found
+
+
+def describe_checkpoint_line(target):
+    """Return the name under which the handshake knows a line of checkpoints, and that of its remembered answers."""
+    source = open_target(str(target))
+    return [in_line(source, "run-7").identity(), identify_target(source, "run-7")]
+
+
+def derive_status_token():
+    """Return the token of a fixed secret. Routers and replicas of different releases must derive the same."""
+    return status_token.derive("a router's secret")

@@ -24,9 +24,12 @@ from dspark.app.chat import saved
 from dspark.app.cli import app
 from dspark.app.instances import loaded_model, registry
 from dspark.app.launcher.cluster import NO_MOVE_STREAMS_FLAG
+from dspark.app.launcher.kubernetes import manifests
+from dspark.app.launcher.state import ClusterFolder
 from dspark.drafters.blocks import drafter_config, phrases
 from dspark.drafters.blocks.on_torch.drafter import DrafterCheckpoint
 from dspark.hub.hub import locate
+from dspark.process.access.api_keys import read_api_keys
 from dspark.startup.speculative import DEFAULT_DRAFTER, SpeculativeConfig
 from dspark.targets.outline import open_outline
 from dspark.targets.source import open_target
@@ -34,21 +37,25 @@ from dspark.training.dataset import Corpus
 from dspark_proto import Lane
 from dspark_proto.codec_pipe.runner import run_vectors
 from dspark_proto.conformance import facts_from_file, facts_to_json
+from dspark_proto.transports.security import read_secret
 from tests.compatibility import (
     batch_output,
     embedding_server,
     everyday_state,
     generated_keys,
+    kubernetes_secret,
     meanings,
     moved_stream,
     router_metrics,
     stored_prefixes,
     stored_state,
     surface,
+    trainer_routes,
     user_data,
     weight_digests,
 )
 from tests.compatibility.added_fields import known_part
+from tests.compatibility.promise import PROMISED_RELEASE, is_removed
 from tests.compatibility.record_wire import RELEASES, ROOT, TRIAL_VARIABLE, serving_alone, started
 from tests.compatibility.resuming import check_resumes
 from tests.conftest import TinyPair
@@ -69,14 +76,7 @@ class Release:
 
 
 RECORDED = {commit: Release(commit) for commit in RELEASES[1:]}
-PROMISED = RECORDED["c42d8d41"].offered
-"""The options, exports and routes of 0.9.0. Those of earlier releases are not compared, only their stored data."""
-UNDOCUMENTED = {"--report-speed", "RELATED", "TABLE", "shape"}
-"""The options and attributes of 0.9.0 that are gone, and that its manual does not show."""
-UNDOCUMENTED_IN_ONE_COMMAND = {"dspark spark --headless", "dspark worker --headless"}
-REMOVED_COMMANDS = ("dspark bench acceptance", "dspark bench images", "dspark bench overlap", "dspark bench rows")
-REMOVED_FIELDS = {".engine.workers[].draft_model"}
-"""Each removed command and field has its upgrade step in the changelog."""
+PROMISED = RECORDED[PROMISED_RELEASE].offered
 MACHINE = ("--threads", "1", "--max-context", "128")
 NOT_FROM_THE_RECORDER = {"serving.dspcap", "browser.json", "prefixes-by-set.zip"}
 """`record_wire.py` writes the first. The second has a browser's storage, and `tests/e2e/page/test_saving.py` writes it.
@@ -87,7 +87,7 @@ Only 0.8.0 needs the third, because its prefix files depended on the instruction
 
 def check_answers(client, released, metrics_timeout_s=30):
     for route, fields in released["routes"].items():
-        assert set(fields) - set(meanings.answer(client, route)) <= REMOVED_FIELDS, route
+        assert set(fields) - set(meanings.answer(client, route)) == set(), route
     assert find_missing_metrics(client, released["metrics"], metrics_timeout_s) == set()
 
 
@@ -136,8 +136,7 @@ def clients(release, worker):
 
 
 def test_commands_and_options_stay_and_no_further_one_is_required():
-    released = {line for line in PROMISED["options"] if UNDOCUMENTED.isdisjoint(line.split())}
-    released = {line for line in released if not line.startswith(REMOVED_COMMANDS)} - UNDOCUMENTED_IN_ONE_COMMAND
+    released = {line for line in PROMISED["options"] if not is_removed(line)}
     today = set(offered(app))
     optional = {line.removesuffix(" required") for line in released - today}
     assert optional - today == set()
@@ -157,7 +156,7 @@ def test_request_fields_stay():
     assert set(PROMISED["request_fields"]) - set(meanings.request_fields()) == set()
 
 
-@pytest.mark.parametrize("release", ["c42d8d41"], indirect=True)
+@pytest.mark.parametrize("release", [PROMISED_RELEASE], indirect=True)
 @pytest.mark.parametrize("role", ["spark", "worker"])
 def test_routes_keep_their_fields_and_metrics_their_names_types_and_labels(release, clients, role):
     check_answers(clients[role], release.offered[role])
@@ -174,7 +173,7 @@ def test_the_imports_that_the_manual_showed_stay():
 
 def test_exports_keep_their_parameters_and_attributes():
     for name, released in PROMISED["interfaces"].items():
-        assert set(released.split()) - meanings.interface(name) <= UNDOCUMENTED, name
+        assert set(released.split()) - meanings.interface(name) == set(), name
 
 
 def test_environment_variables_stay():
@@ -189,7 +188,9 @@ def test_an_embedding_model_keeps_its_fields(with_llama_cpp):
 def test_a_target_with_a_head_thinks_and_fills_in_with_the_same_fields():
     options = ("--fixed-depth", "--draft-deadline-ms", "60000", "--vllm-metrics")
     with (
-        started(ROOT, "serve", RECORDED["c42d8d41"].folder / "head", "--threads", "1", "--port", "0", *options) as url,
+        started(
+            ROOT, "serve", RECORDED[PROMISED_RELEASE].folder / "head", "--threads", "1", "--port", "0", *options
+        ) as url,
         httpx.Client(base_url=url, timeout=120, trust_env=False) as client,
     ):
         check_answers(client, PROMISED["head"])
@@ -261,7 +262,7 @@ def test_status_and_logs_show_a_cluster_that_the_released_launcher_runs(release,
     assert known_part(shown, release.offered["launcher"]) == release.offered["launcher"]
 
 
-@pytest.mark.parametrize("release", ["c42d8d41"], indirect=True)
+@pytest.mark.parametrize("release", [PROMISED_RELEASE], indirect=True)
 def test_the_released_guide_to_the_drafting_client_holds(release, worker, tmp_path):
     guide = (release.folder / "drafting-client.txt").read_text("utf-8")
     (tmp_path / "example.py").write_text(re.search(r"```python\n(.*?)```", guide, re.S)[1])
@@ -510,7 +511,9 @@ class TestAfterC42d8d41:
         ):
             check_answers(client, recorded.offered["cross_encoder"])
 
-    def test_an_interrupted_batch_keeps_its_answers_and_sends_only_the_rest(self, recorded, tmp_path):
+    def test_an_interrupted_batch_keeps_its_answers_and_sends_only_the_rest(self, recorded, tmp_path, monkeypatch):
+        if recorded is RECORDED["9f27983e"]:
+            batch_output.report_torch_of_0_10_0(tmp_path, monkeypatch)
         folder = shutil.copytree(recorded.folder / batch_output.FOLDER, tmp_path / "batch")
         released = batch_output.read_lines_by_id(folder)
         with serving_alone(recorded.pair.target) as url:
@@ -526,9 +529,44 @@ class TestAfterC42d8d41:
         subprocess.run(["tar", "xzf", recorded.folder / generated_keys.ARCHIVE, "-C", tmp_path], check=True)
         assert generated_keys.read_or_create(tmp_path) == recorded.offered["generated_keys"]
 
+    def test_todays_pods_find_their_keys_in_the_released_secret(self, recorded, tmp_path):
+        folder = recorded.folder / kubernetes_secret.FOLDER
+        secret = json.loads((folder / kubernetes_secret.SECRET_FILE).read_text())
+        cluster = kubernetes_secret.read_cluster(folder)
+        assert manifests.new_generated_secret(cluster)["metadata"] == secret["metadata"]
+        references = set(kubernetes_secret.find_secret_references(manifests.objects(cluster)))
+        assert references == {(secret["metadata"]["name"], key) for key in secret["stringData"]}
+        for key, text in secret["stringData"].items():
+            (tmp_path / key).touch(0o600)
+            (tmp_path / key).write_text(text)
+        assert list(read_api_keys(tmp_path / "api-key")) == [secret["stringData"]["api-key"].strip()]
+        assert read_secret(tmp_path / "link-secret") == secret["stringData"]["link-secret"].strip().encode()
+
     def test_the_digest_of_all_weights_is_the_same_and_comes_from_the_cache(self, recorded, tmp_path):
         released = recorded.offered["weights_digest"]
         assert weight_digests.compute(recorded.pair.target / "model.safetensors", tmp_path / "empty") == released
         cache = shutil.copytree(recorded.folder / weight_digests.FOLDER, tmp_path / "cache")
         other_file = recorded.pair.target / "config.json"  # only a hit can give it the digest of the weights
         assert weight_digests.compute(other_file, cache) == released
+
+
+@pytest.mark.parametrize("recorded", [RECORDED[commit] for commit in RELEASES[10:]], ids=RELEASES[10:])
+class TestAfter9f27983e:
+    __test__ = bool(RELEASES[10:])  # without a recording, pytest would report these as skipped
+
+    def test_the_trainers_routes_keep_their_fields(self, recorded):
+        with (
+            trainer_routes.running(recorded.pair.target) as url,
+            httpx.Client(base_url=url, headers=trainer_routes.HEADERS, timeout=120, trust_env=False) as client,
+        ):
+            check_answers(client, recorded.offered["trainer"])
+
+    def test_a_line_of_checkpoints_keeps_its_workers_and_its_remembered_answers(self, recorded):
+        assert stored_state.describe_checkpoint_line(recorded.pair.target) == recorded.offered["checkpoint_line"]
+
+    def test_the_status_token_is_derived_and_stored_alike(self, recorded, monkeypatch):
+        assert stored_state.derive_status_token() == recorded.offered["status_token"]
+        monkeypatch.setenv("XDG_STATE_HOME", str(recorded.folder / "state"))
+        assert ClusterFolder("tiny").status_token_file.read_text()
+        record = json.loads((recorded.folder / embedding_server.STATE_FOLDER / "server.json").read_text())
+        assert registry.InstanceRecord(**record).status_token

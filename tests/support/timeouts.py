@@ -5,7 +5,7 @@ import pytest
 TIMEOUT_S = 360
 """It is longer than the tests' own deadlines, whose failures say more."""
 LONG_TIMEOUT_S = 2 * 3600
-"""The timeout of what only `make release-check` runs."""
+"""The timeout of the slow tests and the installations."""
 
 
 def pytest_itemcollected(item: pytest.Item) -> None:

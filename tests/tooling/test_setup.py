@@ -190,7 +190,7 @@ def test_ci_ends_before_the_long_tests_if_a_check_fails(make, tmp_path, failing_
     result = make("ci")
     assert result.returncode != 0
     assert f"bin/{failing_tool} " in result.stdout
-    assert "pytest -n" not in result.stdout
+    assert '-m "system' not in result.stdout
 
 
 @pytest.mark.system

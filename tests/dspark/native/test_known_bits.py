@@ -94,7 +94,7 @@ def test_emulated_vnni(tmp_path):
 @pytest.mark.skipif("avx2" not in usable_instructions(), reason="needs AVX2")
 @pytest.mark.parametrize("source", emulated_avx512.EMULATED_SOURCES)
 def test_the_emulation_of_avx512_still_fits_the_kernels(tmp_path, source):
-    """Only the release check runs this emulation, so a kernel's new instruction would break it unnoticed."""
+    """Only `make test-processors` runs this emulation, so a kernel's new instruction would break it unnoticed."""
     step = emulated_avx512.copy_sources(tmp_path)
     command = ["gcc", "-D_GNU_SOURCE=", *list_step_flags(), "-fsyntax-only", step / source]
     checked = subprocess.run(command, capture_output=True, text=True)

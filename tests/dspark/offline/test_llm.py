@@ -3,8 +3,6 @@
 import asyncio
 import io
 import os
-import re
-import runpy
 import signal
 import subprocess
 import sys
@@ -21,6 +19,7 @@ from dspark import LLM, SamplingParams, StructuredOutputsParams, TokensPrompt
 from dspark.offline import batch, engine_client
 from dspark.offline.engine_process import to_arguments
 from tests.dspark.hub.local_hub import hub  # noqa: F401
+from tests.e2e.manual.examples import check_python_guide
 from tests.support.image_files import saved
 from tests.support.processes import ROOT, wait_until
 
@@ -52,22 +51,8 @@ def is_running(process):
 
 
 def test_the_guide_runs(packed_pair, tiny_worker, monkeypatch):
-    def tiny_llm(model, **options):
-        drafts = {"drafter": packed_pair.drafter, "fixed_depth": True, "draft_deadline_ms": 60_000}
-        return LLM(packed_pair.target, threads=1, **drafts, **options)
-
-    monkeypatch.setattr("dspark.LLM", tiny_llm)
-    blocks = re.findall(r"```python\n(.*?)```", (ROOT / "docs" / "guides" / "python.md").read_text("utf-8"), re.S)
-    script = packed_pair.target.parent / "guide.py"
-    script.write_text("\n".join(blocks).replace("tcp://10.0.0.7:7777", tiny_worker.endpoint))
-    names = runpy.run_path(str(script))
-    assert len(names["reviews"]) == 2
-    assert names["good"].outputs
-    assert names["remaining"] == []
-    assert "context" in names["too_long"].error
-    assert names["drafted_remotely"].speculation["from_workers"]["verified"] > 0
-    with pytest.raises(RuntimeError, match="closed"):
-        names["llm"].generate("a")
+    guide = (ROOT / "docs" / "guides" / "python.md").read_text("utf-8")
+    check_python_guide(guide, packed_pair, tiny_worker, monkeypatch)
 
 
 def test_a_batch_beyond_the_engine_s_queue_keeps_its_order(llm, capsys):

@@ -1,19 +1,15 @@
 """The documents as text: their paths and links lead somewhere, and none of their commands escapes the tests."""
 
-import json
 import re
-import shlex
-import subprocess
 from pathlib import Path
 
 import pytest
 import typer
 
 from dspark.app.cli import app
-from dspark.startup import speculative
 from tests.e2e.manual.blocks import DOCUMENTS, FURTHER_DOCUMENTS, commands_in, printed
+from tests.e2e.manual.examples import check_command_parses
 from tests.e2e.manual.runs import NOT_RUN, RUN, commands_for, expensive_commands, pattern_of
-from tests.e2e.manual.terminal import value_of
 from tests.support.processes import ROOT
 
 
@@ -60,17 +56,7 @@ def dspark():
 @pytest.mark.parametrize("command", [*commands_for(NOT_RUN), *expensive_commands()])
 def test_a_command_that_ci_does_not_run_parses(command, dspark, monkeypatch) -> None:
     monkeypatch.chdir(ROOT)
-    assert subprocess.run(["sh", "-nc", command]).returncode == 0
-    program, *words = shlex.split(command.removeprefix(".venv/bin/").partition(" > ")[0].removesuffix(" &"))
-    if program == "make":
-        assert re.search(f"^{words[0]}:", (ROOT / "Makefile").read_text(), re.M)
-    if program == "dspark":
-        parser = dspark
-        while hasattr(parser, "commands"):
-            parser = parser.commands[words.pop(0)]
-        parser.make_context(command, words)
-        config = json.loads(value_of(command, "--speculative-config", "{}"))
-        assert config.keys() <= speculative.SpeculativeConfig.model_fields.keys()
+    check_command_parses(command, dspark)
 
 
 def anchors_of(page: Path) -> list[str]:

@@ -9,7 +9,7 @@ are loopback, where nothing is announced or searched.
 `--scenario joined` shortens the server's waits before a change of drafter. It does not look for slots that stay open.
 
 `--scenario joined-endurance` makes the checks of `endurance` on these processes, with images and with the prefix
-cache's disk tier. It needs llama.cpp with libmtmd. The release check runs it like this:
+cache's disk tier. It needs llama.cpp with libmtmd. `make soak-joined` runs it like this:
 
     dspark chaos --scenario joined-endurance --minutes 30 --concurrency 3 --pause 0.3 --fault-every 60 --deadline 600
 

@@ -137,7 +137,7 @@ def gateway_in_front(pytestconfig, tmp_path_factory):
 
 
 def pytest_collection_modifyitems(config, items):
-    """Deselect the tests that do not apply. If they were skipped, the release check would count as partly run."""
+    """Deselect the tests that do not apply. A skip would look like a test that lacks something."""
     left_out = [item for item in items if {item.name, item.originalname} & set(NOT_APPLICABLE)]
     config.hook.pytest_deselected(items=left_out)
     items[:] = [item for item in items if item not in left_out]

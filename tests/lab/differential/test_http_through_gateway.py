@@ -1,4 +1,4 @@
-"""The HTTP tests of a single server also pass through the gateway. These are some; the release check runs all."""
+"""The HTTP tests of a single server also pass through the gateway. CI runs only some of them so."""
 
 import re
 import subprocess

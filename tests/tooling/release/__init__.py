@@ -1,1 +1,1 @@
-"""`make release-check` runs every check that `make ci` leaves out, and keeps each result with its commit."""
+"""The release gate, `make release-check`: a short list of checks that must all pass on one commit."""

@@ -1,90 +1,41 @@
-"""The results of checks, and the state of the checkout that each belongs to.
+"""The results of one commit, and their table.
 
 Every run of a check has a folder of its own, which gets `result.json` when the run has ended. Nothing is overwritten,
-so an interruption loses only the running checks, and several runners can share the folders.
+so an interruption loses only the running check, and a pass does not hide an earlier failure.
 """
 
 import json
 from dataclasses import asdict, dataclass
 from datetime import UTC, datetime
-from enum import StrEnum
 from pathlib import Path
 
-from tests.tooling.release import product
+from tests.tooling.release.checks import Check
 
-RESULTS_PAGE = "tests/reports/release-checks.md"
-RESULTS_DATA = "tests/reports/release-checks.json"
-
-
-class Status(StrEnum):
-    PASSED = "passed"
-    FAILED = "failed"
-    PARTLY_RUN = "partly run"
-    """Some tests passed, and the others were skipped or failed as expected."""
-    NOT_RUN = "not run"
-
-
-@dataclass(frozen=True)
-class Checkout:
-    commit: str
-    is_dirty: bool
-    """Some file differs from the commit, if only a test or a document."""
-    product_digest: str | None
-    """None if the product itself has uncommitted changes. Two such trees may differ in anything."""
-
-    @classmethod
-    def read(cls, root: Path) -> Checkout:
-        commit = product.run_git(root, "rev-parse", "HEAD").strip()
-        # The published results do not count, because the runner writes them.
-        published_paths = (RESULTS_PAGE, RESULTS_DATA)
-        changed_paths = [path for path in product.list_uncommitted_paths(root) if path not in published_paths]
-        is_product_changed = any(map(product.is_product_file, changed_paths))
-        product_digest = None if is_product_changed else product.compute_digest(root, commit)
-        return cls(commit, bool(changed_paths), product_digest)
-
-    def has_product(self, digest: str | None) -> bool:
-        return digest is not None and digest == self.product_digest
-
-    def merge(self, later: Checkout) -> Checkout:
-        """Return the state that a check has seen, if it began on this checkout and ended on `later`."""
-        if later == self:
-            return self
-        product_digest = self.product_digest if later.has_product(self.product_digest) else None
-        return Checkout(self.commit, is_dirty=True, product_digest=product_digest)
-
-    def __str__(self) -> str:
-        return self.commit[:8] + (" with changes" if self.is_dirty else "")
+REPORT_PAGE = "tests/reports/release-checks.md"
+BEGIN_MARKER = "<!-- release-check: begin -->"
+END_MARKER = "<!-- release-check: end -->"
 
 
 @dataclass(frozen=True)
 class Result:
-    status: Status
-    note: str
-    checkout: Checkout
     duration_s: float
+    failure: str | None
+    """Why the check has failed, or None if it has passed."""
 
-    def counts_for(self, checkout: Checkout) -> bool:
-        """Say whether this result is of the product in `checkout`, whatever its tests and documents are."""
-        return checkout.has_product(self.checkout.product_digest)
-
-    def settles(self, checkout: Checkout) -> bool:
-        """Say whether the check need not run again in `checkout`.
-
-        A failure may be the test's own fault, so any change to the checkout makes the check due again.
-        """
-        if self.status is Status.FAILED:
-            return self.checkout == checkout and not checkout.is_dirty
-        return self.status is not Status.NOT_RUN and self.counts_for(checkout)
+    @property
+    def verdict(self) -> str:
+        return f"failed: {self.failure}" if self.failure else "passed"
 
 
 class ResultStore:
-    """The folders `CHECK/TIME/` under `folder`."""
+    """The folders `runs/release-check/COMMIT/CHECK/TIME/` of one commit. No other commit reads them."""
 
-    def __init__(self, folder: Path) -> None:
-        self.folder = folder
+    def __init__(self, root: Path, commit: str) -> None:
+        self.commit = commit
+        self._folder = root / "runs" / "release-check" / commit
 
-    def make_run_folder(self, check_name: str) -> Path:
-        run_folder = self.folder / check_name / datetime.now(UTC).strftime("%Y%m%d-%H%M%S-%f")
+    def make_run_folder(self, check: Check) -> Path:
+        run_folder = self._folder / check.name / datetime.now(UTC).strftime("%Y%m%d-%H%M%S-%f")
         run_folder.mkdir(parents=True)
         return run_folder
 
@@ -93,24 +44,47 @@ class ResultStore:
         unfinished.write_text(json.dumps(asdict(result), indent=2) + "\n", "utf-8")
         unfinished.replace(run_folder / "result.json")
 
-    def read_history(self, check_name: str) -> list[Result]:
+    def read_history(self, check: Check) -> list[Result]:
         """Return all results of a check, the oldest first."""
-        history = []
-        for file in sorted((self.folder / check_name).glob("*/result.json")):
-            saved = json.loads(file.read_text("utf-8"))
-            if "product_digest" not in saved["checkout"]:
-                continue  # An older runner wrote it.
-            checkout = Checkout(**saved["checkout"])
-            history.append(Result(Status(saved["status"]), saved["note"], checkout, saved["duration_s"]))
-        return history
+        files = sorted((self._folder / check.name).glob("*/result.json"))
+        return [Result(**json.loads(file.read_text("utf-8"))) for file in files]
 
-    def find_result(self, check_name: str, checkout: Checkout) -> Result | None:
-        """Return the check's last result for the product in `checkout`, or else its last result of any other code.
+    def has_passed(self, check: Check) -> bool:
+        """Return whether the check's last run has passed."""
+        history = self.read_history(check)
+        return bool(history) and history[-1].failure is None
 
-        An attempt that could not run does not hide a real result for the same product.
-        """
-        history = self.read_history(check_name)
-        of_this_product = [result for result in history if result.counts_for(checkout)]
-        really_run = [result for result in of_this_product if result.status is not Status.NOT_RUN]
-        candidates = really_run or of_this_product or history
-        return candidates[-1] if candidates else None
+
+def format_duration(seconds: float) -> str:
+    return f"{seconds:.0f} s" if seconds < 100 else f"{seconds / 60:.0f} min"
+
+
+def format_table(checks: list[Check], store: ResultStore) -> str:
+    """Return a sentence with the gate's verdict and time, and a Markdown table of the checks."""
+    lines = ["| Check | Verdict | Duration |", "|---|---|---|"]
+    total_s = 0.0
+    for check in checks:
+        history = store.read_history(check)
+        if not history:
+            lines.append(f"| `{check.name}` | not run | |")
+            continue
+        *earlier_results, result = history
+        verdict = result.verdict
+        # A check that is repeated until it passes must not look like one that always passes.
+        if failures := [earlier for earlier in earlier_results if earlier.failure]:
+            verdict += f"; {len(failures)} of {len(earlier_results)} earlier runs failed"
+        lines.append(f"| `{check.name}` | {verdict} | {format_duration(result.duration_s)} |")
+        total_s += result.duration_s
+    passed = [check for check in checks if store.has_passed(check)]
+    summary = f"At commit {store.commit}, {len(passed)} of {len(checks)} checks have passed."
+    return "\n".join([f"{summary} The runs took {format_duration(total_s)} in all.", "", *lines])
+
+
+def write_report(root: Path, table: str) -> None:
+    """Put `table` between the markers of the report's page."""
+    page = root / REPORT_PAGE
+    before, _, rest = page.read_text("utf-8").partition(BEGIN_MARKER)
+    _, end_marker, after = rest.partition(END_MARKER)
+    if not end_marker:
+        raise SystemExit(f"{page} needs the lines {BEGIN_MARKER} and {END_MARKER} where the table belongs.")
+    page.write_text(f"{before}{BEGIN_MARKER}\n\n{table}\n\n{END_MARKER}{after}", "utf-8")

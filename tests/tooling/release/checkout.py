@@ -1,9 +1,11 @@
-"""Makes sure that the checks will run this checkout's code, since their results are credited to its digest."""
+"""Makes sure that the checks run the code of the checkout's commit, since their results are credited to it."""
 
 import os
 import subprocess
 import sys
 from pathlib import Path
+
+from tests.tooling.release.results import REPORT_PAGE
 
 PACKAGES = ("dspark", "proto/dspark_proto", "spark/dspark_spark", "spark/dspark_vllm", "workers/dspark_workers")
 PRINT_ORIGIN = "import importlib.util, sys; spec = importlib.util.find_spec(sys.argv[1]); print(spec and spec.origin)"
@@ -20,8 +22,29 @@ def make_clean_environment() -> dict[str, str]:
     return {name: value for name, value in os.environ.items() if name not in DISTORTING_VARIABLES}
 
 
-def find_mismatch(root: Path) -> str | None:
-    """Return how this interpreter's installation differs from the checkout at `root`, or None."""
+def run_git(root: Path, *arguments: str) -> str:
+    # In the terminal's session, a Ctrl-C would end git, and lose the result that is about to be saved.
+    command = ["git", "--no-optional-locks", *arguments]
+    return subprocess.check_output(command, cwd=root, start_new_session=True).decode(errors="backslashreplace")
+
+
+def read_commit(root: Path) -> str:
+    """Return the first eight digits of the checkout's commit."""
+    return run_git(root, "rev-parse", "HEAD")[:8]
+
+
+def list_uncommitted_paths(root: Path) -> list[str]:
+    """Return the paths that are changed, deleted or new, without the report that the gate itself writes."""
+    entries = run_git(root, "status", "--porcelain", "-z", "--no-renames", "--untracked-files=all").split("\0")[:-1]
+    return [path for entry in entries if (path := entry[len("XY ") :]) != REPORT_PAGE]
+
+
+def find_mismatch(root: Path, commit: str) -> str | None:
+    """Return how the code that a check would run differs from `commit`, or None."""
+    if read_commit(root) != commit:
+        return f"the checkout has left the commit {commit}"
+    if paths := list_uncommitted_paths(root):
+        return f"{paths[0]} is not committed"
     for package in PACKAGES:
         folder = root / package
         if folder.exists() and not is_installed_from(folder):
