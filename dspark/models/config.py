@@ -53,6 +53,14 @@ class ModelConfigError(UserError):
     """A model directory or file describes something that cannot be served; the text names the field and the remedy."""
 
 
+class DamagedFileError(ModelConfigError):
+    """A model's file is damaged. `flaw` is the phrase that follows its name, as in "holds no JSON object"."""
+
+    def __init__(self, file: Path, flaw: str, remedy: str) -> None:
+        super().__init__(f"{file} {flaw}", remedy=remedy)
+        self.flaw = flaw
+
+
 class UnsupportedError(ModelConfigError):
     """A config is valid, but asks for something that the packed and torch engines do not compute."""
 
@@ -561,9 +569,9 @@ def read_json(file: Path) -> dict[str, Any]:
     try:
         raw = json.loads(text)
     except (ValueError, RecursionError) as error:
-        raise ModelConfigError(f"{file} cannot be read as JSON ({error}): fetch the file again") from None
+        raise DamagedFileError(file, f"cannot be read as JSON ({error})", "fetch the file again") from None
     if not isinstance(raw, dict):
-        raise ModelConfigError(f"{file} holds no JSON object: fetch the file again")
+        raise DamagedFileError(file, "holds no JSON object", "fetch the file again")
     return raw
 
 

@@ -15,7 +15,7 @@ from dspark.drafters.mtp import companion
 from dspark.errors import UserError
 from dspark.hub import cache_digests, gguf_names, hub, hub_cache, model_names, wrong_names
 from dspark.hub.stores import ModelStore
-from dspark.models.config import add_path_to_errors, read_json
+from dspark.models.config import DamagedFileError, add_path_to_errors, read_json
 from dspark.models.engines import register
 from dspark.models.engines.decoders import DecoderEngine
 from dspark.models.engines.engine import AUTO, ModelEngineOptions
@@ -184,8 +184,10 @@ def _find_damage(file: Path) -> str | None:
         if is_gguf(file) and gguf_files(file.name)[0] == file.name:
             return holes.find_in_gguf(GgufContainer(file)) or None
         _parse_small_file(file)
+    except DamagedFileError as error:
+        return error.flaw  # the finding has the file's name, and a remedy of its own
     except UserError as error:
-        return str(error).removeprefix(f"{file} ").rpartition(": ")[0] or str(error)  # without path and remedy
+        return str(error)
     return None
 
 

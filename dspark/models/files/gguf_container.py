@@ -20,7 +20,7 @@ import xxhash
 from gguf import GGUFValueType as _Type
 
 from dspark.errors import describe_unreadable
-from dspark.models.config import ModelConfigError
+from dspark.models.config import DamagedFileError, ModelConfigError
 from dspark.models.files.stored_tensor import NewerFormat, StoredTensor, check_format, stored_bytes
 from dspark.models.files.weight_files import gguf_files
 
@@ -222,7 +222,7 @@ def _explaining_failure(path: Path) -> Iterator[None]:
     except OSError as error:
         raise ModelConfigError(describe_unreadable(path, error)) from None
     except ValueError as error:
-        raise ModelConfigError(f"{path} is no GGUF file that can be read ({error}): fetch it again") from None
+        raise DamagedFileError(path, f"is no GGUF file that can be read ({error})", "fetch it again") from None
 
 
 class _LeadingReader(_Reader):

@@ -18,7 +18,7 @@ import numpy as np
 from gguf import GGMLQuantizationType as Kind
 
 from dspark.errors import describe_unreadable
-from dspark.models.config import ModelConfigError
+from dspark.models.config import DamagedFileError, ModelConfigError
 from dspark.models.files.stored_tensor import StoredTensor
 
 _KINDS = {"F32": Kind.F32, "F16": Kind.F16, "BF16": Kind.BF16}
@@ -81,7 +81,7 @@ def map_raw_tensors(file: Path) -> dict[str, RawTensor]:
     try:
         return parsed(np.asarray(content))
     except ValueError as error:
-        raise ModelConfigError(f"{file} is not a whole safetensors file ({error}): download it again") from None
+        raise DamagedFileError(file, f"is not a whole safetensors file ({error})", "download it again") from None
 
 
 def stored(file: Path, only: frozenset[str] | None = None) -> Iterator[tuple[str, StoredTensor]]:

@@ -5,7 +5,7 @@ from typing import Any
 
 from tokenizers import Tokenizer
 
-from dspark.models.config import ModelConfigError, read_json, read_text
+from dspark.models.config import DamagedFileError, ModelConfigError, read_json, read_text
 
 _DEFAULT = "default"
 COMPAT_FOLDER = "tokenizer-compat"
@@ -34,7 +34,7 @@ def stored_tokenizer(directory: Path) -> Tokenizer:
     try:
         tokenizer = Tokenizer.from_str(text)
     except Exception as error:  # the library raises nothing narrower
-        raise ModelConfigError(f"{file} is no whole tokenizer ({error}): copy or download the file again") from None
+        raise DamagedFileError(file, f"is no whole tokenizer ({error})", "copy or download the file again") from None
     tokenizer.no_truncation()
     tokenizer.no_padding()
     return tokenizer

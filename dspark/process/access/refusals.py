@@ -24,7 +24,7 @@ from dspark_proto.negotiation import (
     VERIFIER_NEEDS_2_2,
     Mismatch,
 )
-from dspark_proto.transports.mismatch import MISMATCHES, OTHER_SECRET
+from dspark_proto.transports.mismatch import OTHER_SECRET
 
 PROBE_VOCABULARY = 1
 """`dspark check` opens with this vocabulary size, which no model has, so that a worker can tell it from a verifier."""
@@ -208,8 +208,3 @@ def _explain_other_kind(here: str, there: str, names: ModelNames) -> str:
     # `there` begins with the version that the peer needs (REQ-TOK-3 and REQ-FIN-3 in SPEC.md).
     peer_kind = {"2.1": "a draft model", "2.2": "an MTP head"}.get(there[:3])
     return f"its drafter is {peer_kind}, and {our_drafter} is of another kind: {_DRAFTER_REMEDY}" if peer_kind else ""
-
-
-def is_about_keys(error_text: str) -> bool:
-    """Return whether a transport's error says that one end rejects the other's key, which no retry can fix."""
-    return error_text in MISMATCHES or any(word in error_text for word in ("--curve-", "--tls-", "certificate"))

@@ -42,6 +42,12 @@ def ignore_refusal(host: str, cause: str, remedy: str) -> None:
     """Do nothing. This is the default :data:`OnRefusal`."""
 
 
+class KeyTrouble(str):
+    """A client's ``trouble`` which says that one end rejects the other's keys. No retry can fix that."""
+
+    __slots__ = ()
+
+
 class TransportError(Exception):
     """A transport cannot be opened as configured; the text names what to change."""
 

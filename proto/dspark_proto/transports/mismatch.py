@@ -11,21 +11,21 @@ import time
 from contextlib import suppress
 from typing import Final
 
-from .base import TransportError
+from .base import KeyTrouble, TransportError
 from .endpoint import ZEROMQ_TCP, parse_address
 from .security import Security
 
 SAME_SETTINGS: Final = "give both the same --secret-file, and --private-network to both or to neither"
-OTHER_SECRET: Final = "the secret differs: copy the same --secret-file to both"
+OTHER_SECRET: Final = KeyTrouble("the secret differs: copy the same --secret-file to both")
 _WHY_IN_CLEAR: Final = "--private-network, no secret, or a release that does not encrypt"
-_WORKER_IN_CLEAR: Final = f"this end encrypts with --secret-file, and the worker has {_WHY_IN_CLEAR}: {SAME_SETTINGS}"
-_WORKER_ENCRYPTS: Final = f"this end has --private-network, and the worker encrypts: {SAME_SETTINGS}"
-_NO_SECRET_HERE: Final = (
+_WORKER_IN_CLEAR: Final = KeyTrouble(
+    f"this end encrypts with --secret-file, and the worker has {_WHY_IN_CLEAR}: {SAME_SETTINGS}"
+)
+_WORKER_ENCRYPTS: Final = KeyTrouble(f"this end has --private-network, and the worker encrypts: {SAME_SETTINGS}")
+_NO_SECRET_HERE: Final = KeyTrouble(
     "only the worker has a secret or keys: copy its --secret-file to the verifier, and give --curve-* keys or --tls-* "
     "files to both or to neither"
 )
-MISMATCHES: Final = (OTHER_SECRET, _WORKER_IN_CLEAR, _WORKER_ENCRYPTS, _NO_SECRET_HERE)
-"""The explanations of a failure that no retry can fix."""
 
 _PROBE_TIMEOUT_S: Final = 0.5
 _PROBE_VALID_S: Final = 2.0

@@ -14,7 +14,7 @@ from typing import Final
 
 from . import settings_files
 from .access_file import AccessFile, AccessFileError, NoKeyError, read_keys
-from .base import TlsFileError, TransportError
+from .base import KeyTrouble, TlsFileError, TransportError
 from .renewal import AutoReloaded
 from .secret_keys import tls_context
 from .security import Security, TlsFiles, read_private
@@ -23,12 +23,14 @@ from .tls_socket import IsolatedTlsSocket
 
 _CERTIFICATE_LABELS: Final = ("CERTIFICATE", "X509 CERTIFICATE", "TRUSTED CERTIFICATE")
 _SAME_CA: Final = "both ends need the --tls-ca that signed the other's certificate"
+_SAME_SCHEME: Final = "give both ends the scheme tls+tcp://"
+_OTHER_ENDED: Final = f"{_SAME_SCHEME}, and see the other's log"
 _REMEDY_BY_KEYWORD: Final = {
     "expired": "renew the certificate",
     "not yet valid": "check the clocks of both machines",
     "mismatch": "connect by a name or address that the worker's certificate lists in subjectAltName",
-    "wrong_version": "give both ends the scheme tls+tcp://",
-    "eof": "give both ends the scheme tls+tcp://, and see the other's log",
+    "wrong_version": _SAME_SCHEME,
+    "eof": _OTHER_ENDED,
     "bad_certificate": "the other end refuses this one's certificate, and its log says why",
 }
 
@@ -42,7 +44,8 @@ def explain(error: OSError) -> str:
     else:
         return error.strerror or str(error)
     remedy = next((text for keyword, text in _REMEDY_BY_KEYWORD.items() if keyword in reason.lower()), _SAME_CA)
-    return f"{reason}: {remedy}"
+    trouble = f"{reason}: {remedy}"
+    return trouble if remedy in (_SAME_SCHEME, _OTHER_ENDED) else KeyTrouble(trouble)
 
 
 def renewed_context(endpoint: str, security: Security, *, is_server: bool) -> AutoReloaded[ssl.SSLContext] | None:

@@ -6,14 +6,16 @@ from typing import Final
 
 import zmq
 
-from .base import NO_GREETING, NOBODY_LISTENS
+from .base import NO_GREETING, NOBODY_LISTENS, KeyTrouble
 from .mismatch import MismatchFinder
 from .security import Security
 
 _ADDRESS: Final = "inproc://monitor"
 _GREETING_S: Final = 0.8  # how long an open port may take to complete ZeroMQ's handshake
-_NOT_LISTED: Final = "the worker does not admit this CURVE key: add the public key to its --curve-clients file"
-_CURVE_FAILED: Final = (
+_NOT_LISTED: Final = KeyTrouble(
+    "the worker does not admit this CURVE key: add the public key to its --curve-clients file"
+)
+_CURVE_FAILED: Final = KeyTrouble(
     "the CURVE handshake failed: --curve-server-key must be the public key of the worker's --curve-secret-key"
 )
 _HANDSHAKE_FAILED: Final = "the ZeroMQ handshake failed: check that the worker runs, and give both ends the same scheme"

@@ -79,6 +79,15 @@ def test_an_empty_pipe_of_keys_and_a_piped_certificate_are_refused(piped, tmp_pa
         link_keys.link_security(LinkOptions(tls_ca=piped("ca"), tls_certificate=tmp_path, tls_key=tmp_path))
 
 
+def test_the_tls_file_at_fault_is_named_by_its_option(piped, tmp_path):
+    file = tmp_path / "both.pem"
+    file.touch(0o600)
+    with pytest.raises(UserError, match=r"--tls-key /dev/fd/.* cannot be piped"):
+        link_keys.link_security(LinkOptions(tls_ca=file, tls_certificate=file, tls_key=piped("key")))
+    with pytest.raises(UserError, match=r"--tls-ca .*both.pem: no CA certificate"):
+        link_keys.link_security(LinkOptions(tls_ca=file, tls_certificate=file, tls_key=file))
+
+
 def test_a_redirected_file_is_still_watched_and_checked_for_its_mode(tmp_path):
     file = tmp_path / "keys"
     file.write_text("the-first")

@@ -53,7 +53,7 @@ def test_a_header_names_only_the_keywords_that_are_neither_enforced_nor_validate
     answer = endpoint.chat(tools=[TOOL, {"function": {"name": "f", "parameters": malformed}}])
     assert answer.headers[IGNORED] == "tools[1].function.parameters.properties.y.required"
     strict = {"type": "json_schema", "json_schema": {"schema": schema, "strict": True}}
-    for more in ({}, {"tools": [TOOL]}):
+    for more in ({}, {"tools": [TOOL]}) * 2:  # the second refusal comes from the cache
         error = endpoint.chat(response_format=strict, **more).json()["error"]
         assert (error["param"], error["code"]) == ("response_format.json_schema.schema", "invalid_grammar")
 

@@ -10,8 +10,9 @@ and each quarantined process.
 
 from collections.abc import Sequence
 
-from dspark.process.access.refusals import NO_ANSWER, NO_CONNECTION, ModelNames, explain, introduction, is_about_keys
+from dspark.process.access.refusals import NO_ANSWER, NO_CONNECTION, ModelNames, explain, introduction
 from dspark_proto import ErrorCode, Rejected
+from dspark_proto.transports.base import KeyTrouble
 from dspark_spark.drafting.leases import NS_PER_S, WorkerState
 from dspark_spark.drafting.link.channel import LinkChannel
 from dspark_spark.drafting.link.records import HandshakeFacts
@@ -78,7 +79,7 @@ class LinkHandshake:
         if self._silent_hellos > SILENT_HELLOS:
             trouble = trouble or (NO_ANSWER if is_sent else NO_CONNECTION)
         if trouble is not None:
-            self._is_refused = is_about_keys(trouble)
+            self._is_refused = isinstance(trouble, KeyTrouble)
             self._channel.last_error = f"no connection to {self._channel.address}: {trouble}"
             self._channel.journal.unreachable(trouble)
 
