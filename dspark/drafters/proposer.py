@@ -10,10 +10,12 @@ Nothing here can change a text. A drafter's errors only cost acceptance.
 from collections.abc import Callable, Sequence
 from typing import NamedTuple, Protocol
 
+import numpy as np
 from torch import Tensor
 
-from dspark.models.engines.on_cuda.paged_batch import PagedTokens
+from dspark.models.engines.on_cuda.paged_batch import PagedTokens, SegmentArrays
 from dspark.models.engines.on_cuda.paged_cache import KvShape, PagedKVCache
+from dspark.models.engines.on_cuda.pending_anchors import PENDING_ANCHOR, PendingAnchors
 
 type Draw = Callable[[Tensor, int, Tensor | None], Tensor]
 """Draws one draft for each request, from its logits [requests, draft vocabulary] at an index of the chain.
@@ -28,10 +30,30 @@ class Text(NamedTuple):
     slot: int
     tokens: Sequence[int]
     computed: int
+    pending_drafts: int | None = None
+    """The drafts of a round in flight, or None without one. That round adds some of them, and then the anchor."""
+
+    @property
+    def anchor(self) -> int:
+        return self.tokens[-1] if self.pending_drafts is None else PENDING_ANCHOR
+
+
+def reserve_chains(cache: PagedKVCache, texts: Sequence[Text], token_count: int) -> SegmentArrays:
+    """Reserve `token_count` positions from each text's anchor on, and return the anchors as segments."""
+    for text in texts:
+        cache.reserve(text.slot, text.computed, text.computed + (text.pending_drafts or 0) + token_count)
+    return list_anchors(texts)
+
+
+def list_anchors(texts: Sequence[Text]) -> SegmentArrays:
+    """Return a segment for each text that has only its anchor."""
+    rows = [(text.slot, text.computed, text.anchor, text.pending_drafts or 0) for text in texts]
+    slots, positions, anchors, pending_drafts = np.array(rows, np.int64).reshape(-1, 4).T
+    return SegmentArrays(slots, positions, np.ones_like(slots), anchors, pending_drafts=pending_drafts)
 
 
 class Proposer(Protocol):
-    """A drafter on a GPU. A CUDA graph can capture `propose` and `write_context`."""
+    """A drafter on a GPU. A CUDA graph can capture `settle`, `propose` and `write_context`."""
 
     kv_shapes: Sequence[KvShape]
     tap_layers: Sequence[int]
@@ -47,6 +69,9 @@ class Proposer(Protocol):
 
     def stage(self, texts: Sequence[Text], padded_count: int, depth: int) -> None:
         """Upload what `propose` needs to continue these texts by `depth` drafts. Each ends with its anchor."""
+
+    def settle(self, anchors: PendingAnchors, padded_count: int) -> None:
+        """Apply the results of the round in flight to the staged texts, which all have `pending_drafts`."""
 
     def propose(self, padded_count: int, depth: int, draw: Draw) -> list[Tensor]:
         """Return the drafts [padded_count] of each index of the staged chains."""

@@ -13,13 +13,12 @@ A head with several residual streams has sparse attention. Its blocks begin at p
 
 from collections.abc import Sequence
 
-import numpy as np
 import torch
 from torch import Tensor
 
 from dspark.drafters.in_round.shortlist_head import ShortlistHead
 from dspark.drafters.mtp.on_torch import HeadLayers, StreamHeadLayers
-from dspark.drafters.proposer import Draw, Text
+from dspark.drafters.proposer import Draw, Text, reserve_chains
 from dspark.models.config import DecoderConfig
 from dspark.models.engines.on_cuda import trial
 from dspark.models.engines.on_cuda.attention_plan import HeadSizes
@@ -28,6 +27,7 @@ from dspark.models.engines.on_cuda.paged_attention import KeyRange, LayerPages, 
 from dspark.models.engines.on_cuda.paged_batch import PagedBatch, PagedTokens, SegmentArrays
 from dspark.models.engines.on_cuda.paged_cache import KvShape, PagedKVCache
 from dspark.models.engines.on_cuda.paged_sparse_attention import PagedSelector
+from dspark.models.engines.on_cuda.pending_anchors import PendingAnchors
 from dspark.models.engines.on_cuda.sizes import MTP_KEPT_TAPS, pad_count
 from dspark.models.engines.on_torch.hyper_layer import PassInputs
 from dspark.models.engines.on_torch.linear import Linear
@@ -90,14 +90,13 @@ class MtpProposer:
             self._lm_head.add_request(text.slot)
 
     def stage(self, texts: Sequence[Text], padded_count: int, depth: int) -> None:
-        for slot, _, anchor_position in texts:
-            self._cache.reserve(slot, anchor_position, anchor_position + depth)
-        rows = [(slot, anchor_position, tokens[-1]) for slot, tokens, anchor_position in texts]
-        slots, anchor_positions, anchors = np.array(rows, np.int64).reshape(-1, 3).T
-        segments = SegmentArrays(slots, anchor_positions, np.ones(len(texts), np.int64), anchors)
+        segments = reserve_chains(self._cache, texts, depth)
         self._anchors.stage(self._cache, segments, padded_count, lookahead_tokens=depth - 1, window=self._draft_window)
         if isinstance(self._lm_head, ShortlistHead):
             self._lm_head.stage(texts)
+
+    def settle(self, anchors: PendingAnchors, padded_count: int) -> None:
+        self._anchors.settle(anchors, padded_count)
 
     def propose(self, padded_count: int, depth: int, draw: Draw) -> list[Tensor]:
         tokens = self._anchors.read(padded_count)

@@ -41,11 +41,11 @@ class ShortlistHead:
         self._renewal_positions[slot] = 0
 
     def stage(self, texts: Sequence[Text]) -> None:
-        """Bring the shortlists of these texts up to date. Each ends with its anchor."""
+        """Bring the shortlists of these texts up to date. A pending anchor gets its page one round later."""
         shortlists = self._shortlists
         pages = self._pages.edit()
         changed_slots = []
-        for slot, tokens, anchor_position in texts:
+        for slot, tokens, anchor_position, _ in texts:
             anchor_page = tokens[-1] // shortlists.page_size
             if anchor_position >= self._renewal_positions[slot]:
                 pages[slot] = shortlists.choose(tokens[-RECENT_TOKENS:], shortlists.minimal).pages

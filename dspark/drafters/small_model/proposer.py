@@ -14,11 +14,13 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from dspark.drafters.proposer import Draw, Text
+from dspark.drafters.proposer import Draw, Text, reserve_chains
 from dspark.models.engines.on_cuda import trial
+from dspark.models.engines.on_cuda.mirror import uploading_now
 from dspark.models.engines.on_cuda.paged_batch import PagedTokens, SegmentArrays
 from dspark.models.engines.on_cuda.paged_cache import KvShape, PagedKVCache
 from dspark.models.engines.on_cuda.paged_decoder import PagedDecoder
+from dspark.models.engines.on_cuda.pending_anchors import BEFORE_PENDING_ANCHOR, PendingAnchors
 from dspark.models.engines.on_cuda.sizes import MAX_GRAPH_TOKENS, pad_count
 from dspark.models.engines.on_torch.graphs import StepGraphs
 from dspark.models.segments import Segment
@@ -48,12 +50,18 @@ class ModelProposer:
         self._written[text.slot] = text.computed
 
     def stage(self, texts: Sequence[Text], padded_count: int, depth: int) -> None:
-        self.catch_up([Text(slot, tokens, anchor_position - 1) for slot, tokens, anchor_position in texts])
-        for slot, _, anchor_position in texts:
-            self._cache.reserve(slot, anchor_position, anchor_position + depth)
-        rows = np.array([(slot, anchor_position - 1, *tokens[-2:]) for slot, tokens, anchor_position in texts])
-        pairs = SegmentArrays(rows[:, 0], rows[:, 1], np.full(len(texts), 2), self._embeddable(rows[:, 2:].ravel()))
+        # Drafting for the round in flight has written all entries before this round's two tokens.
+        self.catch_up([Text(text.slot, text.tokens, text.computed - 1) for text in texts if not text.pending_drafts])
+        anchors = reserve_chains(self._cache, texts, depth)
+        tokens_before = [text.tokens[-2] if text.pending_drafts is None else BEFORE_PENDING_ANCHOR for text in texts]
+        ids = self._embeddable(np.column_stack([tokens_before, anchors.ids]).ravel())
+        pairs = anchors._replace(starts=anchors.starts - 1, token_counts=np.full(len(texts), 2), ids=ids)
         self._chains.stage(self._cache, pairs, 2 * padded_count, lookahead_tokens=depth - 1)
+
+    def settle(self, anchors: PendingAnchors, padded_count: int) -> None:
+        self._chains.settle(anchors, 2 * padded_count)
+        ids = self._chains.ids[: 2 * padded_count]
+        ids.copy_(ids.where(ids < self._shared_vocab_size, 0))
 
     def propose(self, padded_count: int, depth: int, draw: Draw, drawn_count: Tensor | None = None) -> list[Tensor]:
         """Draw the staged chains, or with a `drawn_count` [1], their next part after that many drafts."""
@@ -80,7 +88,7 @@ class ModelProposer:
     def catch_up(self, texts: Sequence[Text]) -> None:
         segments: list[Segment] = []
         room_tokens = self._backlog.max_tokens
-        for slot, tokens, computed in texts:
+        for slot, tokens, computed, _ in texts:
             start = self._written[slot]
             while start < computed:
                 end = min(computed, start + room_tokens)
@@ -98,7 +106,8 @@ class ModelProposer:
         # No page is reserved. A shared one has the same tokens for all its slots, which all gain by these entries.
         arrays = SegmentArrays.of(segments)
         padded_count = pad_count(len(arrays.ids))
-        self._backlog.stage(self._cache, arrays._replace(ids=self._embeddable(arrays.ids)), padded_count)
+        with uploading_now():
+            self._backlog.stage(self._cache, arrays._replace(ids=self._embeddable(arrays.ids)), padded_count)
         run_pass = partial(self._run_backlog, padded_count)
         if padded_count <= MAX_GRAPH_TOKENS and self._decoder.operators.can_capture:
             self._backlog_graphs.run_or_capture(padded_count, run_pass)

@@ -6,7 +6,7 @@ its drafts. Rows and requests may be padded. A round goes as follows:
 1. `describe` makes the requests' *records* (see `records`), which the caller uploads.
 2. `draw_drafts` is called for each draft position, and keeps the draft distributions q on the device.
 3. After the target's pass, and after `set_masks` if a request needs masks, `verify` writes the verdicts.
-4. `add_generated` counts the committed tokens for the penalties.
+4. `add_generated` counts the committed tokens for the penalties, or `add_verified` if the host does not know them yet.
 
 Invariants:
 
@@ -156,6 +156,18 @@ class DeviceSampler:
             self._tables.token_states.view(-1).index_add_(
                 0, self._upload(offsets), self._one_count.expand(offsets.size)
             )
+
+    def add_verified(self, row_tokens: Tensor, row_requests: Tensor, records: Tensor) -> None:
+        """Count for the penalties what the last `verify` of these arguments has yielded. A graph can capture this."""
+        row_records = records[row_requests]
+        accepted, token, status = self.verdicts[row_requests].long().unbind(1)
+        indices = torch.arange(len(row_tokens), device=self._device) - row_records[:, Word.FIRST_ROW]
+        has_penalties = row_records[:, Word.EDITS] & Edits.PENALTIES.value != 0
+        is_counted = (row_requests >= 0) & has_penalties & (status == Status.OK.value) & (indices <= accepted)
+        # The anchor is counted already, so its row stands for the sampled token.
+        tokens = row_tokens.where(indices > 0, token).where(is_counted, 0)
+        offsets = row_records[:, Word.SLOT] * self._vocab_size + tokens
+        self._tables.token_states.view(-1).index_add_(0, offsets, self._one_count.where(is_counted, 0))
 
     def describe(
         self,

@@ -10,7 +10,7 @@ import numpy as np
 from msgspec import Struct
 
 from dspark.models.engines.on_cuda.attention_plan import Int64s
-from dspark.sampling.on_device.records import Rule, Word
+from dspark.sampling.on_device.records import Edits, Rule, Word
 from dspark.sampling.on_device.sampler import DeviceSampler, SamplerPath
 from dspark.sampling.row import ProposalRow
 from dspark.startup.speculative import ResolvedDrafter
@@ -46,6 +46,22 @@ class StepRequests(Struct):
     worker_rows: dict[int, abc.Sequence[ProposalRow]]
     """The q of the drafts from workers that the device verifies, by slot. Only the ratio mode has any."""
 
+    @property
+    def has_penalties(self) -> bool:
+        return bool((self.records[:, Word.EDITS] & Edits.PENALTIES.value).any())
+
+    def keep_only(self, sampling: Sampling) -> list[int]:
+        """Drop the requests that are not in `sampling`, and return the earlier indices of the others."""
+        staying_ids = {id(sequence) for sequence, _ in sampling}
+        indices = [index for index, (sequence, _) in enumerate(self.sampling) if id(sequence) in staying_ids]
+        self.sampling = sampling
+        self.paths = [self.paths[index] for index in indices]
+        self.depths = self.depths[indices]
+        self.first_rows = self.first_rows[indices]
+        self.is_drafted = self.is_drafted[indices]
+        self.records = self.records[indices]
+        return indices
+
 
 class SampledRequests:
     """The running requests as `sampler` knows them. `drafter` is that of the round or of the workers, if any."""
@@ -61,8 +77,15 @@ class SampledRequests:
     def draft_temperature(self, sequence: Sequence) -> float:
         return choose_draft_temperature(sequence.lane, sequence.policy, self._drafter) if self._drafter else 0.0
 
-    def describe(self, sampling: Sampling) -> StepRequests:
-        """Tell the sampler what is new about these requests, and return their records for this step."""
+    def skip_counted(self, slot: int, token_count: int) -> None:
+        """Note that the device has counted the request's next tokens for the penalties by itself."""
+        self._known[slot].counted_tokens += token_count
+
+    def describe(self, sampling: Sampling, *, is_ahead: bool) -> StepRequests:
+        """Tell the sampler what is new about these requests, and return their records for this step.
+
+        If the step `is_ahead`, the records count the round in flight as one token, and the device adds its drafts.
+        """
         paths = []
         rows = []
         new_slots: list[int] = []
@@ -97,6 +120,9 @@ class SampledRequests:
             known.counted_tokens = length
         columns = np.array(rows, np.int64).reshape(-1, 7).T
         slots, rounds, anchor_positions, depths, generated_counts, drafted, one_hot = columns
+        if is_ahead:
+            for column in rounds, anchor_positions, generated_counts:
+                column += 1
         first_rows = (1 + depths).cumsum() - (1 + depths)
         records = self._sampler.describe(
             slots, rounds, anchor_positions, depths, first_rows, generated_counts, one_hot != 0, len(rows)

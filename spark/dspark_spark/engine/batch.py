@@ -48,6 +48,10 @@ class ForwardBatch:
             rows += count_decode_rows(proposal)
         return rows
 
+    def count_drafts(self) -> dict[int, int]:
+        """Return the number of drafts of each decoding request, by slot."""
+        return {sequence.slot: len(proposal.tokens) if proposal else 0 for sequence, proposal in self.decoding}
+
     def run_until_arrival(
         self,
         target: InterruptibleTarget,

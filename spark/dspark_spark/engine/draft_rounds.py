@@ -10,6 +10,8 @@ With one request group, every step asks for the drafts of all decoding requests,
 Invariant: sources and depths are chosen before any draft is sampled, and never depend on a sampled value.
 """
 
+from typing import NamedTuple
+
 from dspark.sampling.dyadic import OneHotRows
 from dspark.startup.speculative import PromptLookupSettings
 from dspark_proto import Lane
@@ -27,6 +29,16 @@ from dspark_spark.engine.prompt_lookup import choice
 from dspark_spark.engine.prompt_lookup.proposer import LookupDrafts
 from dspark_spark.engine.sequence import Sequence
 from dspark_spark.monitoring.metrics import RoundRecord
+
+
+class PlannedRound(NamedTuple):
+    """A round that has not started. `batch` has its requests, each with its proposal if that needs no worker."""
+
+    batch: ForwardBatch
+    depths: dict[int, int]
+    """The number of drafts to ask the drafter for, by slot."""
+    limits: dict[int, int]
+    """The most drafts that it could have been asked for."""
 
 
 class DraftRounds:
@@ -70,18 +82,43 @@ class DraftRounds:
         `joining` holds the requests that finish their prefill in this step. If speculation would be paused once they
         decode too, this step does not draft either.
         """
+        depth_limits = self._limit_depths(decoding, len(joining))
+        whole_batch = ForwardBatch([(sequence, None) for sequence in decoding], [])
+        # 1. Decide whether to draft, and in how many groups. During a pause, two would only read the weights twice.
+        drafted_count = self._begin_step(decoding, joining, depth_limits)
+        groups = self._groups.choose(0 if self.backoff.is_paused else drafted_count)
+        if groups == 1 and decoding and not self.in_flight:
+            return [self.ask(self._plan_round(whole_batch, depth_limits), tally)]
+        # 2. Start the rounds of the idle requests. With two groups, only the older round is verified in this step.
+        busy_slots = {sequence.slot for round_ in self.in_flight for sequence, _ in round_.batch.decoding}
+        idle = [sequence for sequence in decoding if sequence.slot not in busy_slots]
+        for members in next_groups(idle, len(busy_slots), groups):
+            group_batch = ForwardBatch([(sequence, None) for sequence in members], [])
+            self.in_flight.append(self.ask(self._plan_round(group_batch, depth_limits), tally))
+        due_count = 1 if groups == 2 else len(self.in_flight)
+        due = self.in_flight[:due_count]
+        self.in_flight = self.in_flight[due_count:]
+        return due
+
+    def plan_ahead(self, decoding: list[Sequence], max_depths: dict[int, int]) -> PlannedRound | None:
+        """Plan the round after the one in flight, with at most `max_depths`, by slot. This changes no request.
+
+        Return None if the committed texts offer lookup drafts, since the next round should then search its own.
+        """
+        limits = {slot: min(limit, max_depths[slot]) for slot, limit in self._limit_depths(decoding, 0).items()}
+        self._begin_step(decoding, [], limits)
+        planned = self._plan_round(ForwardBatch([(sequence, None) for sequence in decoding], []), limits)
+        has_lookup_draft = any([proposal.from_lookup for _, proposal in planned.batch.decoding if proposal])
+        return None if has_lookup_draft else planned
+
+    def _limit_depths(self, decoding: list[Sequence], joining_count: int) -> dict[int, int]:
         if (max_rows := self._model_runner.max_sampled_rows) is not None and decoding:
-            self._max_step_depth = (max_rows - len(joining)) // len(decoding) - 1
-        depth_limits = {}
-        lanes = []  # one for each request that can take a worker's drafts
-        whole_batch = ForwardBatch([], [])
-        for sequence in decoding:
-            limit = self._depth_limit(sequence)
-            depth_limits[sequence.slot] = limit
-            whole_batch.decoding.append((sequence, None))
-            if limit:
-                lanes.append(sequence.lane)
-        # 1. Decide whether to draft, and in how many groups.
+            self._max_step_depth = (max_rows - joining_count) // len(decoding) - 1
+        return {sequence.slot: self._depth_limit(sequence) for sequence in decoding}
+
+    def _begin_step(self, decoding: list[Sequence], joining: list[Sequence], depth_limits: dict[int, int]) -> int:
+        """Decide whether this step drafts. Return the number of requests that could take a drafter's drafts."""
+        lanes = [sequence.lane for sequence in decoding if depth_limits[sequence.slot]]
         requests = len(decoding) + len(joining)
         if lanes and self._planner is not None:
             drafts_are_faster = self._planner.begin_step(len(decoding), frozenset(lanes))
@@ -90,20 +127,7 @@ class DraftRounds:
             self.backoff.begin_step(requests, drafts_are_faster=drafts_are_faster)
         else:
             self.backoff.reset(requests)
-        # During a pause, two groups would only read the weights twice.
-        groups = self._groups.choose(0 if self.backoff.is_paused else len(lanes))
-        if groups == 1 and decoding and not self.in_flight:
-            return [self._ask(whole_batch, depth_limits, tally)]
-        # 2. Start the rounds of the idle requests. With two groups, only the older round is verified in this step.
-        busy_slots = {sequence.slot for round_ in self.in_flight for sequence, _ in round_.batch.decoding}
-        idle = [sequence for sequence in decoding if sequence.slot not in busy_slots]
-        for members in next_groups(idle, len(busy_slots), groups):
-            group_batch = ForwardBatch([(sequence, None) for sequence in members], [])
-            self.in_flight.append(self._ask(group_batch, depth_limits, tally))
-        due_count = 1 if groups == 2 else len(self.in_flight)
-        due = self.in_flight[:due_count]
-        self.in_flight = self.in_flight[due_count:]
-        return due
+        return len(lanes)
 
     def expects_drafts(self, running: list[Sequence]) -> bool:
         """Return whether these requests are likely to get drafts once they all decode."""
@@ -158,14 +182,11 @@ class DraftRounds:
         if self._planner is not None:
             self._planner.forget(sequence.slot)
 
-    def _ask(self, batch: ForwardBatch, limits: dict[int, int], tally: RoundRecord) -> GroupRound:
-        """Start the next round of these requests, and ask workers for drafts where they are useful.
-
-        `limits` has the `_depth_limit` of each slot.
-        """
+    def ask(self, planned: PlannedRound, tally: RoundRecord) -> GroupRound:
+        """Start the planned round of its requests, and ask workers for drafts where they are useful."""
+        batch, planned_depths, limits = planned
         asks: list[Ask] = []
         reasons: dict[int, str] = {}
-        planned_depths = self._propose_without_workers(batch, limits)
         for sequence, proposal in batch.decoding:
             sequence.round += 1
             if proposal is not None:
@@ -193,8 +214,8 @@ class DraftRounds:
             self._planner.plan_ahead()
         return round_
 
-    def _propose_without_workers(self, batch: ForwardBatch, limits: dict[int, int]) -> dict[int, int]:
-        """Put the proposals that need no worker into the batch, and return the depths that are planned, by slot."""
+    def _plan_round(self, batch: ForwardBatch, limits: dict[int, int]) -> PlannedRound:
+        """Choose the depths, and put the proposals that need no worker into the batch."""
         planned_depths = self._plan(batch, limits)
         lookup_drafts: dict[int, Proposal] = {}
         if self.backoff.state is not BackoffState.NO_LOOKUP:
@@ -207,7 +228,7 @@ class DraftRounds:
             planned_depths = limits
         if self._drafts_in_round:
             batch.decoding = _add_pending_proposals(batch, planned_depths)
-        return planned_depths
+        return PlannedRound(batch, planned_depths, limits)
 
     def _choose_lookup_drafts(self, batch: ForwardBatch, planned: dict[int, int]) -> dict[int, Proposal]:
         """Return, by slot, the prompt lookup drafts that beat a worker's `planned` drafts, or beat not drafting."""

@@ -15,7 +15,8 @@ An engine step has nine stages:
 The caller runs one stage at a time, and owns the clock, the thread and all waiting. In a server the caller is `runner`,
 and in tests it may be a simulator with a virtual clock. Several ranks look like one `Target` to the engine (see
 `ranks.group_target` and `stages.pipeline_target`). VERIFY, COLLECT and JUDGE are the work of a `ModelRunner`. If that
-has the drafter on its GPU, ASK only plans the numbers of drafts, which VERIFY then draws.
+has the drafter on its GPU, ASK only plans the numbers of drafts, which VERIFY then draws. COLLECT may first
+launch the next step (see `step_ahead`), whose ASK then leads straight to its COLLECT.
 
 Prefill chunks and decoding requests share the forward pass. A decoding request contributes its *anchor*, which is its
 last committed token, and its drafts. Without drafts (no worker, a discarded round, no budget left, a depth of 0) it
@@ -82,6 +83,7 @@ from dspark_spark.engine.sequence import Sequence, new_sequence
 from dspark_spark.engine.settings import EngineSettings
 from dspark_spark.engine.speedup import record_decode_time
 from dspark_spark.engine.step import EngineStep, PendingCommit
+from dspark_spark.engine.step_ahead import StepAhead
 from dspark_spark.engine.stopwatch import LapStopwatch
 from dspark_spark.engine.text import EngineTokenizer
 from dspark_spark.monitoring.finish_reasons import FINISH_ABORT, FINISH_ERROR
@@ -274,6 +276,7 @@ class Engine:
         self.model = model
         self.cache = cache
         self.scheduler.attach_cache(cache)
+        self.ahead = StepAhead(self.model_runner, self.rounds, target.rollback, has_fixed_depths=self.planner is None)
         self.transfers = TransferScheduler(
             cache.transfers, self.disk_tier, settings.transfer_time_share, self.scheduler.ready
         )
@@ -307,7 +310,7 @@ class Engine:
             self._tally.preemptions = preemptions  # that metric counts only preemptions by a full KV pool
             token_s = self._prefill_s / self._prefill_tokens if self._prefill_tokens else math.inf
             self._carried_prefixes = hand_over.export_prefixes(self.model, self.cache, limits, running, token_s)
-        if self.stage in (StepStage.VERIFY, StepStage.JUDGE):
+        if self.stage in (StepStage.VERIFY, StepStage.COLLECT, StepStage.JUDGE):
             for _, proposal in self.current_step.batch.decoding:
                 if proposal is not None:
                     self._tally.discards["target_fault"] += 1
@@ -342,6 +345,7 @@ class Engine:
         for sequence in scheduler.sequences():
             self.prefills.remove_request(sequence)
             self.rounds.leave(sequence, self._tally)
+            self.ahead.leave(sequence, self._tally)
             if self.disk_tier is not None:
                 self.disk_tier.stop_loading(sequence)
             output.outbox.append((scheduler.release(sequence), replace(end, stats=sequence.stats())))
@@ -390,6 +394,10 @@ class Engine:
 
     def _ask(self) -> StepStage:
         """Choose prefill chunks and depths, and send the STEP messages that ask workers for drafts."""
+        if (launched := self.ahead.take()) is not None:
+            self.current_step = launched
+            self.stopwatch.lap = "verify"
+            return StepStage.COLLECT
         self.stopwatch.lap = "send"
         running = select_with_ready_masks(self.scheduler.ready())
         decoding = [sequence for sequence in running if sequence.decoding]
@@ -463,8 +471,10 @@ class Engine:
         return StepStage.COLLECT if self.model_runner.is_asynchronous else StepStage.JUDGE
 
     def _collect(self) -> StepStage:
-        """Wait for the GPU. The planner uses that time first."""
+        """Wait for the GPU. The next step's launch and the planner use that time first."""
         self.stopwatch.lap = "verify"
+        if self.ahead.is_enabled and self._is_steady():
+            self.ahead.launch(self.current_step, self.has_arrivals)
         if self.planner is not None and self.current_step.max_drafted_depth:
             self.planner.plan_ahead()
         self.model_runner.wait(self.current_step)
@@ -494,12 +504,7 @@ class Engine:
         """Report the step's counts and times to the caller, and to the policies for groups, depths and drafter."""
         step = self.current_step
         batch = self.current_step.batch
-        if step.asked:
-            remaining_s = self.stopwatch.split("link", "drafter", step.drafter_s)
-            if not self.rounds.in_flight:  # a worker that wakes on this thread's core drafts before the send returns
-                self.stopwatch.split("send", "drafter", remaining_s)
-        elif step.max_drafted_depth:
-            self.stopwatch.split("verify", "drafter", step.drafter_s)
+        step.split_drafting_lap(self.stopwatch, is_other_group_asked=bool(self.rounds.in_flight))
         laps = self.stopwatch.end()
         self.transfers.pass_s = laps.get("verify", 0.0)
         if batch.prefilling:
@@ -522,6 +527,9 @@ class Engine:
         if self.rounds.choice is not None and batch.decoding and not batch.prefilling:
             step.report_to(self.rounds.choice, laps, self._tally.target_only, is_paused=self.rounds.backoff.is_paused)
         self._report(laps)
+        for sequence in self.ahead.pop_damaged():
+            self.scheduler.suspend(sequence)
+        self.ahead.begin(self._tally)
         return StepStage.ADMIT
 
     # Helpers for single requests.
@@ -569,6 +577,7 @@ class Engine:
         if sequence.images:
             self.embeddings.remove_request(sequence)
         self.rounds.leave(sequence, self._tally)
+        self.ahead.leave(sequence, self._tally)
         self.model_runner.remove_request(sequence)
         if self.contexts is not None:
             if isinstance(self.cache, StateCache):
@@ -624,6 +633,8 @@ class Engine:
         sequence.last_accepted = accepted if proposal and not proposal.from_lookup else None
         _, sink = self.scheduler.running[sequence.request.request_id]
         self._output.outbox.append((sink, delta))
+        if outcome.replaced_token is not None:
+            self.ahead.leave(sequence, self._tally)
 
     def _keep_computed(self, outcome: PendingCommit, length_before: int, accepted: int) -> None:
         """Keep the KV entries and taps of the anchor and `accepted` drafts. The anchor ends at `length_before`."""
@@ -665,6 +676,12 @@ class Engine:
         self._output.outbox.append((sink, replace(end, stats=sequence.stats())))
 
     # Helpers for the whole step.
+
+    def _is_steady(self) -> bool:
+        """Return whether the next step would have no other requests than the current one, and nothing comes between."""
+        has_others = len(self.scheduler.ready()) > len(self.current_step.batch.decoding)
+        is_profile_check_due = self.planner is not None and self.planner.is_profile_check_due
+        return not (has_others or is_profile_check_due or self.has_arrivals())
 
     def _shrink_batch(self, batch: ForwardBatch) -> None:
         """Fail the largest request after running out of memory, and preempt requests that cannot repeat the pass."""

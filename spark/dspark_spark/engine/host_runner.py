@@ -27,6 +27,7 @@ class HostRunner:
     """A `ModelRunner` for the drafts of workers that run `drafter`, and for those of prompt lookup."""
 
     is_asynchronous = False
+    can_overlap = False
     drafts_in_round = False
     max_sampled_rows: int | None = None
 
@@ -49,6 +50,9 @@ class HostRunner:
         """Do nothing, since the request's whole state is in `sequence`."""
 
     remove_request = add_request
+
+    def can_launch_after(self, step: EngineStep) -> bool:
+        return False
 
     def launch(self, step: EngineStep, has_arrivals: abc.Callable[[], bool]) -> None:
         batch = step.batch

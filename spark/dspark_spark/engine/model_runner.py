@@ -13,10 +13,12 @@ from dspark_spark.engine.step import EngineStep
 
 
 class ModelRunner(Protocol):
-    """What computes the engine's steps. One step is in flight at a time, in the order `launch`, `wait`, `decide`."""
+    """What computes the engine's steps. Each step goes through `launch`, `wait` and `decide`."""
 
     is_asynchronous: bool
     """Whether `launch` returns while a device still computes. Only then is `wait` called."""
+    can_overlap: bool
+    """Whether it can launch a step before it has waited for the last one. Only then is `can_launch_after` called."""
     drafts_in_round: bool
     """Whether it has a drafter, which fills in the step's pending proposals."""
     max_sampled_rows: int | None
@@ -37,10 +39,16 @@ class ModelRunner(Protocol):
     def remove_request(self, sequence: Sequence) -> None:
         """Forget a request that is about to lose its slot."""
 
+    def can_launch_after(self, step: EngineStep) -> bool:
+        """Return whether the device can continue the requests of this launched step without the host."""
+
     def launch(self, step: EngineStep, has_arrivals: abc.Callable[[], bool]) -> None:
         """Begin the step's forward pass. After an error for lack of memory, it may be called with a smaller batch.
 
         A long pass may end early once `has_arrivals`. The batch then keeps only what was computed.
+
+        A step that `follows` another continues some of its requests after their verdicts, in the next round of each.
+        Requests may leave its batch before `wait`, and if all do, `wait` is not called.
         """
 
     def wait(self, step: EngineStep) -> None:

@@ -209,7 +209,7 @@ class EngineRunner:
         else:
             self._busy_wait_s = DISK_WAIT_S if output.awaits_disk else 0.0
         while output.stage is not StepStage.ADMIT:
-            output = self._run_pass() if output.stage is StepStage.VERIFY else self._run_stage(())
+            output = self._run_pass() if output.stage in (StepStage.VERIFY, StepStage.COLLECT) else self._run_stage(())
             if output.stage is StepStage.READ and (output.awaited or not core.model_runner.is_asynchronous):
                 self._publish(in_round=True)
                 for round_ in output.awaited:
@@ -269,21 +269,26 @@ class EngineRunner:
             while not self._stop.is_set():
                 if self.failure is not None:
                     raise self.failure
-                if self._tasks:
-                    self._publish()
-                    with self._watchdog.expecting(self._expected_times.profile_s):  # no task runs more passes
-                        self._tasks.run_next()
-                    count_waits_as_progress(self.core.model, self._watchdog)
-                elif not self.step():
-                    self._use_idle_time()
-                elif planner is not None and planner.is_profile_check_due:
-                    self._publish()
-                    self._refine_profile()
+                self._take_turn()
         except GroupBrokenError as error:
             if self.fallback is None or self.failure is not None:
                 raise
             return str(error)
         return None
+
+    def _take_turn(self) -> None:
+        """Run a task or a step. While a step is launched ahead, nothing else may use the target."""
+        core = self.core
+        if self._tasks and core.ahead.step is None:
+            self._publish()
+            with self._watchdog.expecting(self._expected_times.profile_s):  # no task runs more passes
+                self._tasks.run_next()
+            count_waits_as_progress(core.model, self._watchdog)
+        elif not self.step():
+            self._use_idle_time()
+        elif core.planner is not None and core.planner.is_profile_check_due and core.ahead.step is None:
+            self._publish()
+            self._refine_profile()
 
     def _use_idle_time(self) -> None:
         self._watchdog.expected_s = 0.0
@@ -338,8 +343,9 @@ class EngineRunner:
         work = estimate_work(self.core.current_step.batch)
         self._watchdog.expected_s = self._expected_times.predict_pass_s(work)
         started_ns = time.perf_counter_ns()
-        output = self._run_stage(())
-        if output.stage is StepStage.COLLECT:
+        if self.core.stage is StepStage.VERIFY:  # otherwise the step was launched ahead
+            output = self._run_stage(())
+        if self.core.stage is StepStage.COLLECT:
             self._publish(in_round=True)
             output = self._run_stage(())
         duration_s = (time.perf_counter_ns() - started_ns) / 1e9

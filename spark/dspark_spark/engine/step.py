@@ -9,6 +9,7 @@ each phase of the step, by name. The stages' names are in capitals.
 
 from collections import Counter, abc
 from collections.abc import Mapping
+from typing import Any
 
 from msgspec import Struct
 
@@ -23,6 +24,7 @@ from dspark_spark.engine.grammar_drafts import mark_step_saving_drafts
 from dspark_spark.engine.pacing.depth import DepthPlanner, StepTiming
 from dspark_spark.engine.pacing.request_groups import GroupRound
 from dspark_spark.engine.sequence import Sequence
+from dspark_spark.engine.stopwatch import LapStopwatch
 from dspark_spark.engine.substitutions import apply_forced_tokens, apply_substitution
 from dspark_spark.monitoring.metrics import RoundRecord
 
@@ -98,6 +100,10 @@ class EngineStep(Struct):
     """The outcome of each request that samples, which JUDGE sets."""
     is_timed: bool = True
     """Whether the step's times say anything about later steps, which those of capturing a CUDA graph do not."""
+    follows: EngineStep | None = None
+    """The step in flight, while this one is being launched ahead of its results (see `step_ahead`)."""
+    launch: Any = None
+    """Whatever an asynchronous model runner keeps of the step."""
 
     def fail_request(self, sequence: Sequence, error: Exception) -> None:
         """Replace a prefilling request's outcome, if it has one, by this error."""
@@ -111,6 +117,15 @@ class EngineStep(Struct):
     def awaited(self) -> list[DraftRound]:
         """Return the rounds that still wait for a worker."""
         return [round_.replies for round_ in self.due if round_.replies is not None and round_.replies.waiting]
+
+    def split_drafting_lap(self, stopwatch: LapStopwatch, *, is_other_group_asked: bool) -> None:
+        """Move `drafter_s` into a lap of its own, out of the laps in which the engine has waited for the drafter."""
+        if self.asked:
+            remaining_s = stopwatch.split("link", "drafter", self.drafter_s)
+            if not is_other_group_asked:  # a worker that wakes on this thread's core drafts before the send returns
+                stopwatch.split("send", "drafter", remaining_s)
+        elif self.max_drafted_depth:
+            stopwatch.split("verify", "drafter", self.drafter_s)
 
     def make_timing(self, laps: Mapping[str, float], *, refused: bool) -> StepTiming:
         """Summarize the step for the depth planner. `refused` says that a worker could not draft for some request."""

@@ -7,7 +7,7 @@ order or a global random number; every consumed token is checked by an oracle th
 The simulator runs this production code:
 
 - `Engine.run_stage`, with adaptive depth, the prefix cache, request groups, chunked prefill, preemption, the audit,
-  prompt lookup and all acceptance modes;
+  prompt lookup, all acceptance modes, and two steps in flight;
 - the pool, the links, and both ends of the protocol with their framing and staging;
 - `RankGroup`, with its heartbeats and the three ways to split sampling between ranks;
 - `Pipeline.load`, `PipelineTarget` with its micro-batches, `StageRelay`, `MessageLink` and the loop of the other

@@ -33,6 +33,8 @@ The other keys say what the run did:
 - `cached_tokens`, `fillers`, `groups_ended`: prompt tokens from the prefix cache, fillers, and rank groups that broke
 - `moved_requests`, `moves_by_choice`: running requests whose target was replaced, and those that changed their drafter
 - `state_tokens`: those of the cached tokens that a target with a recurrent state got
+- `rounds_ahead`: rounds that were launched before the results of the round before them were read
+- `late_stops`, `late_leaves`: those of them whose request then ended, or was cancelled or preempted
 - `by_source`: for each source, its `verified` and `accepted` drafts and the `rounds` of its worlds
 - `trace_hash`: a digest of all events, which two runs of one seed share
 - `failures`: the failed worlds, each with its first violation
@@ -183,6 +185,7 @@ def report(tally: Tally, seed: int, seconds: float) -> dict[str, Any]:
         "state_tokens": tally.exercised["state_tokens"],
         "fillers": tally.exercised["fillers"],
         "moves_by_choice": tally.exercised["moves_by_choice"],
+        **{name: tally.exercised[name] for name in ("rounds_ahead", "late_stops", "late_leaves")},
         "by_source": {
             source: {count: tally.exercised[f"{source}_{count}"] for count in ("rounds", "verified", "accepted")}
             for source in SOURCES

@@ -25,10 +25,12 @@ from dspark_spark.engine.cache.transfers import URGENT_PIECES
 from dspark_spark.engine.engine import Engine
 from dspark_spark.engine.events import Event, StageOutput, StepStage
 from dspark_spark.engine.settings import EngineSettings
+from dspark_spark.engine.step_ahead import MAX_UNSETTLED_TOKENS
 from dspark_spark.monitoring.finish_reasons import FINISH_ERROR
 from tests.lab.sim.client import SimClient, poison
 from tests.lab.sim.clock import MS, VirtualClock
 from tests.lab.sim.faults import Fault
+from tests.lab.sim.late_runner import LateRunner
 from tests.lab.sim.ledger import Ledger
 from tests.lab.sim.options import Options, Source
 from tests.lab.sim.oracle import Consumed, Oracle
@@ -58,6 +60,10 @@ def _last_plan_had_drafts(engine: Engine | None) -> bool:
     faster passes, which only the world's deadline for recovery bounds.
     """
     return engine is not None and engine.planner is not None and engine.planner._load.account.last_plan_had_drafts
+
+
+def _count_requests_ahead(engine: Engine) -> int:
+    return len(engine.ahead.step.batch.decoding) if engine.ahead.step else 0
 
 
 class Host(Process):
@@ -110,6 +116,8 @@ class Host(Process):
         self.target = ToyTarget(models, options.context_max, self.traffic.text, ledger)
         self.target.lacks_memory = options.pooled
         self.target.description = replace(self.target.description, shares_cells=options.shares_cells)
+        self.target.spare_positions = MAX_UNSETTLED_TOKENS if options.overlaps else 0
+        self._models = models
         self.ranks: Ranks | None = None
         """The other ranks of the group, or None if rank 0 holds the whole target."""
         self.engine: Engine | None = None
@@ -184,8 +192,11 @@ class Host(Process):
         lookup_settings = PromptLookupSettings(searches_request_text=options.copies_own_text)
         if options.rollback is not None:
             lookup_settings = replace(lookup_settings, depth=min(lookup_settings.depth, options.rollback))
-        link = self.source if drafter else None
-        engine = Engine(target, ToyTokenizer(), settings, drafter, link, pass_seconds, lookup_settings)
+        link = self.source if drafter and not options.overlaps else None
+        runner = LateRunner(drafter, self._models, self.target) if options.overlaps else None
+        engine = Engine(
+            target, ToyTokenizer(), settings, drafter, link, pass_seconds, lookup_settings, model_runner=runner
+        )
         if engine.contexts is not None:
             engine.contexts.client.last_session = self._last_session
         return engine
@@ -213,20 +224,29 @@ class Host(Process):
         traffic = self.traffic
         options = self._options
         self.system.wait(lambda: traffic.open or not traffic.closing)
+        requests_ahead = _count_requests_ahead(engine)
         stage = self._run_stage(engine, StepStage.ADMIT, traffic.events()).stage
+        self._ledger.counts["late_leaves"] += requests_ahead - _count_requests_ahead(engine)
         traffic.admitted(engine.scheduler.sequences())
         if stage is StepStage.ADMIT:
             self._pause((options.forward_us[0] // 4, options.forward_us[1] // 4))
             return
         self._ask(engine)
-        if self._run_stage(engine, StepStage.WAIT).awaited:
-            self.system.wait(lambda: not engine.current_step.awaited())
-            self._pause(options.read_us)
-        generations = self._read(engine)
-        self._run_stage(engine, StepStage.VERIFY)
+        generations = {}
+        if engine.stage is StepStage.WAIT:  # otherwise the step was launched ahead
+            if self._run_stage(engine, StepStage.WAIT).awaited:
+                self.system.wait(lambda: not engine.current_step.awaited())
+                self._pause(options.read_us)
+            generations = self._read(engine)
+            self._run_stage(engine, StepStage.VERIFY)
+        if options.overlaps:
+            self._run_stage(engine, StepStage.COLLECT)
         self._pause(options.forward_us, engine.current_step.batch.decode_rows() * options.row_us)
         self._run_stage(engine, StepStage.JUDGE)
+        requests_ahead = _count_requests_ahead(engine)
         self._commit(engine, generations)
+        late_stops = requests_ahead - _count_requests_ahead(engine)
+        self._ledger.counts.update(rounds_ahead=requests_ahead, late_stops=late_stops)
         self._run_stage(engine, StepStage.RECORD)
 
     def _run_stage(self, engine: Engine, stage: StepStage, events: Iterable[Event] = ()) -> StageOutput:
@@ -317,10 +337,12 @@ class Host(Process):
             if proposal is None:
                 continue
             verified = len(proposal.tokens)
-            cut = 0 if proposal.from_lookup else self._drawn[slot] - verified
+            is_from_round = self._options.overlaps and not proposal.from_lookup
+            is_certain = proposal.from_lookup or is_from_round
+            cut = 0 if is_certain else self._drawn[slot] - verified
             self._ledger.counts.update(verified_drafts=verified, accepted_drafts=outcome.accepted, cut_drafts=cut)
             rows = [(tuple(row.ids.tolist()), tuple(row.counts.tolist())) for row in proposal.rows]
-            consumed[slot] = Consumed(None if proposal.from_lookup else generations[slot], proposal.tokens, rows)
+            consumed[slot] = Consumed(None if is_certain else generations[slot], proposal.tokens, rows, is_from_round)
             if sequence.lease is not None and not proposal.from_lookup and self._options.reads_tokens:
                 self._ledger.scoped(
                     sequence.lease.session, sequence.round, self.index, int(sequence.request.cache_salt)

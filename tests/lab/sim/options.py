@@ -96,6 +96,8 @@ class Options:
     pipelined: bool = False
     """Whether the ranks are pipeline stages. Otherwise two ranks are tensor-parallel, and split sampling by `sampler`.
     """
+    overlaps: bool = False
+    """Whether a GPU with a drafter of its own has two rounds in flight. No worker is asked, so the source is COPIES."""
 
     @property
     def keeps_requests(self) -> bool:
@@ -152,6 +154,9 @@ def draw_options(seed: int, world: int, kinds: tuple[str, ...] = ()) -> Options:
         drawn = replace(drawn, prompt_max=70, prefill_chunk=32, tokens_max=min(drawn.tokens_max, 90))
     # A forged OPEN can raise a worker's generation above its verifier's, which no honest trace does.
     drawn = replace(drawn, watched=drawn.watched and "forge" not in (kinds or drawn.kinds))
+    if drawn.source is Source.COPIES and world % 2 and not kinds:  # its faults are stops, aborts and preemptions
+        drawn = replace(drawn, kinds=(), workers=1, ranks=1, pipelined=False, rule="block")
+        return replace(drawn, overlaps=True, abort_permille=100, adaptive_depth=True, prompt_max=40)
     if drawn.source is Source.COPIES and set(kinds) <= set(faults.RANK_KINDS):  # no link is used, so none is hurt
         drawn = replace(
             drawn, kinds=faults.RANK_KINDS, workers=1, ranks=group_size, period=1, vocab=min(drawn.vocab, 12)

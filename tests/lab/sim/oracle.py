@@ -13,6 +13,7 @@ Besides the committed tokens, it checks this for each source of drafts:
 - `copies_alone`, `copies_beside`: prompt lookup, without and with a worker: A lookup draft occurs earlier in the
   request's own text.
 - `prediction`: A lookup draft occurs in the request's own prediction.
+- `in_round`: a drafter on the target's GPU: Its drafts continue the committed text, also if it drew them ahead.
 """
 
 from collections.abc import Callable, Sequence
@@ -68,12 +69,13 @@ def chosen(masses: Sequence[int], number: int) -> int:
 class Consumed:
     """What a round consumed: the drafted tokens, the rows that were read with them, and the worker's generation.
 
-    A lookup draft has no generation.
+    A lookup draft has no generation, and neither has one that `is_from_round`.
     """
 
     generation: int | None
     tokens: list[int]
     rows: list[Counts]
+    is_from_round: bool = False
 
 
 @dataclass(slots=True)
@@ -113,12 +115,21 @@ class Oracle:
         """A request is over."""
         del self.sessions[session]
 
-    def check_round(self, session: int, round_: int, consumed: Consumed | None, run: list[int]) -> None:
-        """Check the `run` that this round is about to commit: the accepted drafts, and the token after them."""
+    def check_round(
+        self, session: int, round_: int, consumed: Consumed | None, run: list[int], *, is_last: bool = False
+    ) -> None:
+        """Check the `run` that this round is about to commit: the accepted drafts, and the token after them.
+
+        A run of drafts from the round that `is_last` may be cut at the request's `max_tokens`.
+        """
         one = self.sessions[session]
         if consumed is not None:
             source: str | None = self._source
-            if consumed.generation is None:
+            if consumed.is_from_round:
+                source = "in_round"
+                if consumed.tokens != self._models.follow_likeliest(one.tokens, len(consumed.tokens)):
+                    self._ledger.violate("stale_accepted", f"session {session}: {consumed.tokens} follow another text")
+            elif consumed.generation is None:
                 source = self._check_lookup_draft(one, consumed)
             else:
                 self._check_drafts(one, round_, consumed, consumed.generation)
@@ -128,6 +139,8 @@ class Oracle:
         if consumed is not None and consumed.generation is None and one.lane is Lane.RATIO:
             consumed = replace(consumed, rows=[((token,), (M,)) for token in consumed.tokens])
         expected = self._run(one, round_, consumed)
+        if is_last and consumed is not None and consumed.is_from_round:
+            del expected[len(run) :]
         if run != expected:
             self._ledger.violate(
                 "wrong_tokens", f"session {session} round {round_}: {run} was committed, the oracle says {expected}"

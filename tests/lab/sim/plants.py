@@ -177,15 +177,15 @@ def _repeated_step() -> list[Change]:
 
 
 def _same_round() -> list[Change]:
-    ask = DraftRounds._ask
+    ask = DraftRounds.ask
 
-    def stay(self: DraftRounds, batch: Any, *more: Any) -> Any:
-        for sequence, _ in batch.decoding:
+    def stay(self: DraftRounds, planned: Any, *more: Any) -> Any:
+        for sequence, _ in planned.batch.decoding:
             if sequence.last_accepted is None:
                 sequence.round -= 1
-        return ask(self, batch, *more)
+        return ask(self, planned, *more)
 
-    return [(DraftRounds, "_ask", stay)]
+    return [(DraftRounds, "ask", stay)]
 
 
 def _no_round_in_key() -> list[Change]:
@@ -364,16 +364,16 @@ def _foreign_prediction() -> list[Change]:
 
 
 def _free_copy() -> list[Change]:
-    ask = DraftRounds._ask
+    ask = DraftRounds.ask
 
-    def stay(self: DraftRounds, batch: Any, *more: Any) -> Any:
-        round_ = ask(self, batch, *more)
-        for sequence, lookup_draft in batch.decoding:
+    def stay(self: DraftRounds, planned: Any, *more: Any) -> Any:
+        round_ = ask(self, planned, *more)
+        for sequence, lookup_draft in planned.batch.decoding:
             if lookup_draft is not None and sequence.lease is not None:
                 sequence.round -= 1
         return round_
 
-    return [(DraftRounds, "_ask", stay)]
+    return [(DraftRounds, "ask", stay)]
 
 
 # The prefix cache

@@ -8,6 +8,7 @@ the request's whole draft context, so a worker that holds a wrong context gives 
 """
 
 from array import array
+from collections.abc import Sequence
 from dataclasses import dataclass
 from random import Random
 from struct import Struct
@@ -99,6 +100,13 @@ class ToyModels:
         rows = np.frombuffer(taps, "<u4").reshape(-1, _TAPS.size // 4)
         ids = np.frombuffer(token_ids or b"", "<u4")
         return np.column_stack([rows, ids]).tobytes()
+
+    def follow_likeliest(self, text: Sequence[int], count: int) -> list[int]:
+        """Return the next `count` tokens of the target's greedy text."""
+        tokens = [text[-1]]
+        for position in range(len(text), len(text) + count):
+            tokens.append(int(self.logits[self.target_index(tokens[-1], position)].argmax()))
+        return tokens[1:]
 
     def target_index(self, previous: int, position: int) -> int:
         """Return the index of the target's row that predicts `position` after the token `previous`."""

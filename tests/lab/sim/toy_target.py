@@ -47,6 +47,8 @@ class ToyTarget:
 
     text: the oracle's text of a slot. What the cache holds before a segment must be the beginning of it.
     moved: the positions that it has copied, saved or restored. lacks_memory: one such piece in `FAILING_PIECE` fails.
+    uncommitted: by slot, the tokens after the oracle's text that a step in flight has yielded.
+    spare_positions: the room of a KV pool for each slot's rounds in flight, which a paged cache has of its own.
     """
 
     def __init__(
@@ -74,6 +76,8 @@ class ToyTarget:
         self._predicted = slice(None)
         self.moved = 0
         self.lacks_memory = False
+        self.uncommitted: dict[int, list[int]] = {}
+        self.spare_positions = 0
         self._pieces = 0
         self._is_stale: Callable[[], bool] = lambda: False
         self._meet: Callable[[], None] = lambda: None
@@ -100,7 +104,11 @@ class ToyTarget:
         return part
 
     def new_cache(self, slots: int, length: int, pool: int | None = None) -> Cache:
-        return Cache([[_EMPTY] * length for _ in range(slots)], [0] * slots, pool or slots * length)
+        return Cache(
+            [[_EMPTY] * length for _ in range(slots)],
+            [0] * slots,
+            (pool or slots * length) + slots * self.spare_positions,
+        )
 
     def copy_kv(self, cache: Cache, source: int, slot: int, count: int, start: int = 0) -> None:
         self._move(0 if self.description.shares_cells else count - start)
@@ -163,7 +171,7 @@ class ToyTarget:
     def _attend(self, slot: int, cached: list[tuple[int, int]]) -> int:
         """The salt of the slot's request. A group's first pass is of no request."""
         text = self.text(slot)
-        tokens, salt = (text.tokens, text.salt) if text else ([], 0)
+        tokens, salt = (text.tokens + self.uncommitted.get(slot, []), text.salt) if text else ([], 0)
         if cached != [(salt, token) for token in tokens[: len(cached)]] and not self._is_stale():
             kind = "half_commits" if self._rank else "wrong_context"
             self._ledger.violate(kind, f"slot {slot}: rank {self._rank} attends to {cached}")
@@ -191,9 +199,9 @@ class ToyTokenizer:
 
 def toy_drafter(options: Options) -> ResolvedDrafter | None:
     """Describe the world's drafter. The engine reads no file of it, and of its sizes only those of the taps."""
-    if options.source is Source.COPIES:
+    if options.source is Source.COPIES and not options.overlaps:
         return None
-    if options.source is Source.TOKENS:
+    if options.source is not Source.TAPS:
         model = ModelSpec(Path(), cast(Any, None), options.vocab, options.context_max)
         return ResolvedDrafter(model, options.depth, None, int(options.support), options.rule)
     if options.final_norm:

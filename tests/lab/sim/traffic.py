@@ -109,12 +109,9 @@ class Traffic:
         """One request in four expects the likeliest text, of which a token here and there is wrong, or left out."""
         rng = self._rng
         models = self._models
-        text = list(prompt)
         if not self._options.predictions or rng.randrange(4):
             return ()
-        for _ in range(length):
-            text.append(int(models.logits[models.target_index(text[-1], len(text))].argmax()))
-        kept = (token for token in text[len(prompt) :] if rng.randrange(30))
+        kept = (token for token in models.follow_likeliest(prompt, length) if rng.randrange(30))
         return tuple(token if rng.randrange(30) else rng.randrange(models.vocab) for token in kept)
 
     def _submit(self) -> SubmitRequest:
@@ -152,7 +149,7 @@ class Traffic:
             if not answer:
                 self.first_tokens += 1
             answer += delta.token_ids
-            self._check_round(sequence, list(delta.token_ids))
+            self._check_round(sequence, list(delta.token_ids), is_last=len(answer) == request.params.max_tokens)
         complete = len(answer) >= request.params.max_tokens
         due = FINISH_ABORT if name in self._cancelled else FINISH_LENGTH if complete else None
         if delta.finish_reason != due and not (self.failing and delta.finish_reason == FINISH_ERROR):
@@ -167,9 +164,9 @@ class Traffic:
         for tell in self.on_ended:
             tell(self._texts[name].session)
 
-    def _check_round(self, sequence: Sequence, run: list[int]) -> None:
+    def _check_round(self, sequence: Sequence, run: list[int], *, is_last: bool) -> None:
         session = self._texts[sequence.request.request_id].session
         consumed = self.consumed.get(sequence.slot)
         self._ledger.rounds += 1
-        self._oracle.check_round(session, sequence.round, consumed, run)
+        self._oracle.check_round(session, sequence.round, consumed, run, is_last=is_last)
         self._trace.emit("commit", session, sequence.round, len(run) - 1, run[-1], int(consumed is not None))

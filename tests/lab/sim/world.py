@@ -499,6 +499,7 @@ def _held_by(spark: Host, slot_count: int) -> list[str]:
     if spark.engine is None:
         return [*found, "its group of ranks has not formed again"]
     found += [f"a round of slots {list(round_.asked)} is under way" for round_ in spark.engine.rounds.in_flight]
+    found += ["a step is launched ahead"] if spark.engine.ahead.step else []
     if sorted(spark.engine.scheduler.free) != list(range(slot_count)):
         found.append(f"the engine's free slots are {spark.engine.scheduler.free}")
     if missing := spark.asked - spark.proposals - spark.discards.total() - spark.source.counts.discards.total():

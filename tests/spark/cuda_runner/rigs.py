@@ -28,6 +28,7 @@ def cuda_rig(
     suppressed=(),
     fields=None,
     pins_table=True,
+    overlaps=True,
     **settings,
 ):
     """Without `kernels`, the reference operators compute in fp32, so that texts can be compared with the CPU's."""
@@ -50,6 +51,7 @@ def cuda_rig(
         resolved = speculative.resolve(config, str(target), source.config)
     with patch.object(loading, "check_kernels", return_value=None):  # it has its own test, and is slow to interpret
         runner = loading.load_runner(model, open_outline(str(target)), resolved, settings.max_num_batched_tokens)
+    runner.can_overlap &= overlaps
     core = Engine(model, source.tokenizer(), settings, resolved, lookup_settings=lookup, model_runner=runner)
     return Rig(None, EngineRunner(core, ServerMetrics(32)), None)
 

@@ -64,6 +64,12 @@ def count_accepted(readers):
     return sum(reader.last.stats.accepted for reader in readers)
 
 
+def is_always_right(reader):
+    """The last round may have drafts beyond `max_tokens`, which do not count as accepted."""
+    stats = reader.last.stats
+    return stats.rounds > 1 and stats.per_step_accepted[:-1] == stats.per_step_verified[:-1]
+
+
 def test_every_kind_of_request_gets_the_answer_of_the_cpu(parts, drafting):
     wanted = ask_all(build_rig(parts, deadline_ms=600_000), REQUESTS, 20, speculate=False)
     found = ask_all(cuda_rig(**drafting), REQUESTS, 20)
@@ -76,7 +82,7 @@ def test_every_kind_of_request_gets_the_answer_of_the_cpu(parts, drafting):
 
 def test_a_block_drafter_drafts_as_its_worker_does(parts, packed_pair):
     wanted = ask_all(build_rig(parts, deadline_ms=600_000), [{}] * 4, 40)
-    found = ask_all(cuda_rig(packed_pair.target, packed_pair.drafter), [{}] * 4, 40)
+    found = ask_all(cuda_rig(packed_pair.target, packed_pair.drafter, overlaps=False), [{}] * 4, 40)
     assert [reader.last.stats for reader in found] == [reader.last.stats for reader in wanted]
 
 
@@ -88,7 +94,7 @@ def test_a_model_that_drafts_for_itself_is_always_right(packed_pair):
     readers = [rig.ask([*prompt, *undrafted.ids, n], temperature=n) for n in (0, 1)]
     rig.finish(*readers)
     assert all(reader.last.cached_tokens > len(prompt) for reader in readers)
-    assert all(0 < reader.last.stats.accepted == reader.last.stats.verified for reader in readers)
+    assert all(map(is_always_right, readers))
 
 
 def test_a_hit_on_a_running_request_without_drafts_has_the_draft_models_entries(packed_pair):
@@ -100,7 +106,7 @@ def test_a_hit_on_a_running_request_without_drafts_has_the_draft_models_entries(
         rig.turns(1)
     drafted = rig.answer([1, 2, 3, *undrafted.ids[:70], 7])
     assert drafted.last.cached_tokens >= 64
-    assert 0 < drafted.last.stats.accepted == drafted.last.stats.verified
+    assert is_always_right(drafted)
 
 
 @pytest.mark.parametrize("method", ["block", "standard"])

@@ -139,6 +139,6 @@ def test_a_round_with_a_worker_stays_on_the_device(parts, packed_pair, gpu, requ
     counts = gpu.counts
     print(f"\n{requests} requests with a worker: {counts}")
     assert rig.engine.core.current_step.max_drafted_depth == 4
-    assert (counts.blocking, counts.downloads, counts.pinned_allocations) == (1, 2, 0)
+    assert (counts.blocking, counts.uploads, counts.downloads, counts.pinned_allocations) == (1, 1, 2, 0)
     assert counts.launches <= 10
     assert counts.bytes_down <= requests * (5 * 2 * parts.drafter.config.tap_width + 12)

@@ -373,10 +373,10 @@ def test_a_stop_uses_what_was_known_when_the_drafts_were_asked_for(
     assert planner is not None
     known: list[object] = []  # curves at STEPs, in order
     used: list[object] = []
-    ask = rig.engine.core.rounds._ask
+    ask = rig.engine.core.rounds.ask
 
-    def note_ask(batch: ForwardBatch, *more: Any) -> GroupRound:
-        round_ = ask(batch, *more)
+    def note_ask(*arguments: Any) -> GroupRound:
+        round_ = ask(*arguments)
         if round_.asked:
             known.append(planner.curve(1).seconds(3))
         return round_
@@ -385,7 +385,7 @@ def test_a_stop_uses_what_was_known_when_the_drafts_were_asked_for(
         used.append(curve.seconds(3))
         return proposals
 
-    monkeypatch.setattr(rig.engine.core.rounds, "_ask", note_ask)
+    monkeypatch.setattr(rig.engine.core.rounds, "ask", note_ask)
     monkeypatch.setattr("dspark_spark.engine.engine.cut_proposals", note_cut)
     monkeypatch.setattr(DepthPlanner, "plan", lambda self, limits, rows: {s: min(2, d) for s, (_, d) in limits.items()})
     monkeypatch.setattr(

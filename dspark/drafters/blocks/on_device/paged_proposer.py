@@ -6,13 +6,14 @@ A *block* is the anchor and mask tokens. Its keys and values go to the positions
 
 from collections.abc import Sequence
 
+import numpy as np
 import torch
 from torch import Tensor
 
-from dspark.drafters.blocks.on_device.proposer import BlockProposer, list_blocks
+from dspark.drafters.blocks.on_device.proposer import BlockProposer
 from dspark.drafters.blocks.on_device.repetition import RepetitionBonus
 from dspark.drafters.blocks.on_torch.drafter import DrafterNetwork
-from dspark.drafters.proposer import Text
+from dspark.drafters.proposer import Text, reserve_chains
 from dspark.models.engines.on_cuda import trial
 from dspark.models.engines.on_cuda.attention_plan import HeadSizes
 from dspark.models.engines.on_cuda.paged_attention import KeyRange, LayerPages, PagedAttention
@@ -37,6 +38,7 @@ class PagedBlockProposer(BlockProposer[DrafterNetwork]):
         assert network.paged_operators is not None
         self._operators = network.paged_operators
         self._draft_window = draft_window or 0
+        self._staged_rows = config.block_rows
 
     def attach(self, cache: PagedKVCache, max_pass_tokens: int) -> None:
         super().attach(cache, max_pass_tokens)
@@ -60,9 +62,10 @@ class PagedBlockProposer(BlockProposer[DrafterNetwork]):
     def stage(self, texts: Sequence[Text], padded_count: int, depth: int) -> None:
         config = self._network.config
         block_rows = config.block_rows
-        for slot, _, anchor_position in texts:
-            self._cache.reserve(slot, anchor_position, anchor_position + block_rows)
-        blocks = list_blocks(texts, block_rows, config.mask_token_id)
+        anchors = reserve_chains(self._cache, texts, block_rows)
+        ids = np.full((len(texts), block_rows), config.mask_token_id)
+        ids[:, 0] = anchors.ids
+        blocks = anchors._replace(token_counts=np.full(len(texts), block_rows), ids=ids.ravel())
         window = min(filter(None, (self._draft_window, config.sliding_window)), default=0)
         self._batch.stage(self._cache, blocks, padded_count * block_rows, window=window)
 

@@ -8,25 +8,26 @@ from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from typing import Any
 
-import numpy as np
 from torch import Tensor
 
 from dspark.drafters.blocks.on_device.repetition import RepetitionBonus
 from dspark.drafters.blocks.on_torch.block_network import TorchBlockNetwork
-from dspark.drafters.proposer import Draw, Text
-from dspark.models.engines.on_cuda.paged_batch import PagedBatch, PagedTokens, SegmentArrays
+from dspark.drafters.proposer import Draw, Text, list_anchors
+from dspark.models.engines.on_cuda.paged_batch import PagedBatch, PagedTokens
 from dspark.models.engines.on_cuda.paged_cache import KvShape, PagedKVCache
+from dspark.models.engines.on_cuda.pending_anchors import PendingAnchors
 from dspark.models.engines.on_cuda.sizes import pad_count
 
 
 class BlockProposer[Network: TorchBlockNetwork[Any]](ABC):
     """A `Proposer` for a block drafter's `network`, whose logits stand for the target's `draft_ids`.
 
-    A subclass keeps the contexts, and stages `_batch` with equally many tokens for each request, the anchor first.
+    A subclass keeps the contexts, and stages `_batch` with `_staged_rows` tokens for each request, the anchor first.
     """
 
     kv_shapes: Sequence[KvShape] = ()
     _batch: PagedBatch
+    _staged_rows = 1
 
     def __init__(self, network: Network, draft_ids: Tensor, bonus: RepetitionBonus | None) -> None:
         self.draft_ids: Tensor | None = draft_ids
@@ -44,6 +45,9 @@ class BlockProposer[Network: TorchBlockNetwork[Any]](ABC):
 
     @abstractmethod
     def stage(self, texts: Sequence[Text], padded_count: int, depth: int) -> None: ...
+
+    def settle(self, anchors: PendingAnchors, padded_count: int) -> None:
+        self._batch.settle(anchors, padded_count * self._staged_rows)
 
     @abstractmethod
     def _run_blocks(self, padded_count: int) -> tuple[PagedTokens, Tensor]:
@@ -96,7 +100,7 @@ class OwnCacheProposer(BlockProposer[TorchBlockNetwork[Any]]):
         self._network.clear(self._memory, text.slot)
 
     def stage(self, texts: Sequence[Text], padded_count: int, depth: int) -> None:
-        self._batch.stage(self._cache, list_blocks(texts, block_rows=1, mask_token_id=0), padded_count)
+        self._batch.stage(self._cache, list_anchors(texts), padded_count)
 
     def _run_blocks(self, padded_count: int) -> tuple[PagedTokens, Tensor]:
         anchors = self._batch.read(padded_count)
@@ -105,12 +109,3 @@ class OwnCacheProposer(BlockProposer[TorchBlockNetwork[Any]]):
 
     def _store_context(self, tokens: PagedTokens, taps: Tensor) -> None:
         self._network.write_context(self._memory, taps, tokens.slots, tokens.positions)
-
-
-def list_blocks(texts: Sequence[Text], block_rows: int, mask_token_id: int) -> SegmentArrays:
-    """Return a segment of `block_rows` tokens for each text: its anchor, and then mask tokens."""
-    rows = [(slot, anchor_position, tokens[-1]) for slot, tokens, anchor_position in texts]
-    slots, anchor_positions, anchors = np.array(rows, np.int64).reshape(-1, 3).T
-    ids = np.full((len(texts), block_rows), mask_token_id)
-    ids[:, 0] = anchors
-    return SegmentArrays(slots, anchor_positions, np.full(len(texts), block_rows), ids.ravel())

@@ -15,7 +15,8 @@ from dspark.models.engines.on_cuda import attention_plan
 from dspark.models.engines.on_cuda.attention_plan import SPAN_TOKENS, HeadSizes, Int64s, count_within_groups
 from dspark.models.engines.on_cuda.mirror import MirroredTable
 from dspark.models.engines.on_cuda.paged_cache import PagedKVCache
-from dspark.models.engines.on_cuda.paged_recurrence import STRETCH_WORDS, upload_stretches
+from dspark.models.engines.on_cuda.paged_recurrence import STRETCH_WORDS, settle_stretches, upload_stretches
+from dspark.models.engines.on_cuda.pending_anchors import PendingAnchors
 from dspark.models.engines.on_torch.recurrent_cache import RecurrentSegmentWork
 from dspark.models.segments import Segment
 
@@ -33,6 +34,10 @@ class SegmentArrays(NamedTuple):
     ids: Int64s | Sequence[int]
     stretches: Sequence[RecurrentSegmentWork] = ()
     """The work of each segment in recurrent layers, if there are any."""
+    pending_drafts: Int64s | int = 0
+    """The drafts of each segment's round in flight. `PagedBatch.settle` moves it on by those that are accepted."""
+    source: Sequence[Segment] = ()
+    """The segments that `of` has converted."""
 
     @classmethod
     def of(cls, segments: Sequence[Segment]) -> SegmentArrays:
@@ -41,7 +46,7 @@ class SegmentArrays(NamedTuple):
             ids += segment.tokens
         rows = [(segment.slot, segment.start, len(segment.tokens)) for segment in segments]
         slots, starts, token_counts = np.array(rows, np.int64).reshape(-1, 3).T
-        return cls(slots, starts, token_counts, ids)
+        return cls(slots, starts, token_counts, ids, source=segments)
 
     @classmethod
     def reserving(cls, cache: PagedKVCache, segments: Sequence[Segment]) -> SegmentArrays:
@@ -56,6 +61,25 @@ class SegmentArrays(NamedTuple):
         stretches = cache.recurrent.begin(segments)
         cache.recurrent.finish(segments, stretches)
         return arrays._replace(stretches=stretches)
+
+    @classmethod
+    def reserving_ahead(cls, cache: PagedKVCache, segments: Sequence[Segment], pending_drafts: Int64s) -> SegmentArrays:
+        """Do what `reserving` does, for segments that may each turn out to start up to `pending_drafts` later.
+
+        No state passes a segment's earliest start, since the round in flight may end the request there.
+        """
+        furthest_segments = [
+            Segment(segment.slot, segment.start, [0] * (len(segment.tokens) + drafts), rollback_floor=segment.start)
+            for segment, drafts in zip(segments, pending_drafts.tolist(), strict=True)
+        ]
+        stretches = cls.reserving(cache, furthest_segments).stretches
+        arrays = cls.of(segments)
+        rows = arrays.token_counts.cumsum() - arrays.token_counts
+        stretches = [
+            stretch._replace(end=stretch.start + len(segment.tokens), row=row)
+            for stretch, segment, row in zip(stretches, segments, rows.tolist(), strict=False)
+        ]
+        return arrays._replace(stretches=stretches, pending_drafts=pending_drafts)
 
 
 class DevicePlan(NamedTuple):
@@ -109,9 +133,9 @@ class PagedBatch:
         The pass may advance the positions by up to `lookahead_tokens`. A `window` promises that no token sees a key
         which is more than that before its segment. The padding begins with `padding_ids`, and goes on with zeros.
         """
-        slots, starts, token_counts, ids, stretches = segments
+        slots, starts, token_counts, ids, stretches, pending_drafts, _ = segments
         first_spans_by_kind = [_find_first_spans(starts, sizes.window or window) for sizes in self._head_kinds]
-        end_spans = (starts + token_counts + (lookahead_tokens + SPAN_TOKENS - 1)) // SPAN_TOKENS
+        end_spans = (starts + token_counts + pending_drafts + (lookahead_tokens + SPAN_TOKENS - 1)) // SPAN_TOKENS
         token_count = len(ids)
         tokens = self._tokens.edit()
         tokens[:token_count, _ID] = ids
@@ -132,8 +156,17 @@ class PagedBatch:
             self._planned_shape = shape
         self._tokens.upload(padded_count)
         if self._stretches is not None:
-            upload_stretches(self._stretches, stretches)
+            upload_stretches(self._stretches, stretches, pending_drafts)
         cache.upload_block_tables()
+
+    def settle(self, anchors: PendingAnchors, padded_count: int) -> None:
+        """Apply the results of the round in flight to the staged tokens. A CUDA graph can capture this call."""
+        tokens = self._tokens.on_device[:padded_count]
+        slots = tokens[:, _SLOT]
+        tokens[:, _ID] = anchors.fill_in(tokens[:, _ID], slots)
+        tokens[:, _POSITION] = tokens[:, _POSITION] + anchors.count_accepted(slots)
+        if self._stretches is not None:
+            settle_stretches(self._stretches.on_device[1 : 1 + padded_count], anchors)
 
     def read(self, padded_count: int) -> PagedTokens:
         """Return the staged tokens. A CUDA graph can capture this call."""
