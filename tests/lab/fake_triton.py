@@ -21,10 +21,10 @@ def patch_bf16_dot() -> None:
     cast = InterpreterBuilder.cast_impl
 
     def rounding_cast(builder: Any, source: Any, wanted: Any) -> Any:
-        kinds = source.dtype.scalar, wanted.scalar
-        if kinds == (tl.bfloat16, tl.float32):
+        kinds = source.dtype.scalar.name, wanted.scalar.name
+        if kinds == ("bf16", "fp32"):
             return TensorHandle(_widen(source.data), tl.float32)
-        if kinds == (tl.float32, tl.bfloat16):
+        if kinds == ("fp32", "bf16"):
             bits = source.data.view(np.uint32)
             rounded = np.where(np.isnan(source.data), 0x7FC0, (bits + 0x7FFF + (bits >> 16 & 1)) >> 16)
             return TensorHandle(rounded.astype(np.uint16), tl.bfloat16)

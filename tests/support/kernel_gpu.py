@@ -1,13 +1,11 @@
 """The pytest plugin for the marker `gpu`, whose tests run unchanged on a real GPU and in Triton's interpreter.
 
 Triton decides at its import whether it interprets. So without a GPU these tests are left out, unless the process has
-`TRITON_INTERPRET=1`. `tests/platforms/device/test_interpreted.py` starts such a process for each of their files.
+`TRITON_INTERPRET=1`. `tests/platforms/device/test_interpreted.py` starts such a process.
 """
 
 import os
-from copy import replace
 from functools import cache
-from types import SimpleNamespace
 
 import pytest
 
@@ -30,27 +28,10 @@ def has_real_gpu():
 @cache
 def patch_interpreter():
     from tests.lab.fake_triton import patch_bf16_dot
+    from tests.support.quick_interpreter import speed_up_interpreter
 
     patch_bf16_dot()
     speed_up_interpreter()
-
-
-def speed_up_interpreter():
-    """Spare Triton's interpreter most of its time, which goes into each small step."""
-    from triton.runtime import interpreter
-
-    patch_language = interpreter._patch_lang
-    patched_modules = set()
-
-    def patch_once(function):  # Triton does this for every call inside a kernel
-        if function.__module__ not in patched_modules:
-            patched_modules.add(function.__module__)
-            patch_language(function)
-        return SimpleNamespace(restore=lambda: None)
-
-    interpreter._patch_lang = patch_once
-    builder = interpreter.interpreter_builder
-    builder.options = replace(builder.options, sanitize_overflow=False)  # it computes checks that only `debug` reads
 
 
 @pytest.fixture
