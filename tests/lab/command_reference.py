@@ -62,6 +62,8 @@ VARIABLES = {
     "HF_HUB_DISABLE_PROGRESS_BARS": "`1` hides the progress bar of a download.",
     "XDG_CACHE_HOME": "What dspark derives from models is kept in `dspark` under this folder, by default `~/.cache`.",
     "DSPARK_DERIVED_CACHE": "The folder for up to 128 MiB that make a start faster, by default `derived` in that.",
+    "DSPARK_WEIGHT_CACHE_GIB": "The disk space, besides those, for "
+    "[the packed weights](../internals/packed-weights.md#the-weight-cache) of `dspark run`: 8 by default, or `0`.",
     "XDG_CONFIG_HOME": "Pairings are kept under this folder, by default `~/.config`.",
     "XDG_DATA_HOME": "With uv and pipx, `dspark install` writes under this folder, by default `~/.local/share`.",
     "XDG_STATE_HOME": "Servers and clusters keep their state and logs in `dspark` under this folder, by default "

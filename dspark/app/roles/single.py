@@ -149,6 +149,8 @@ class ServerStartup:
                 paired_machines.offer_drafting(resolved_model, options)
             )
         is_alone = paired_machines is None and request.place.size == 1
+        if is_alone and options.single_answer:
+            request.context.with_resource(resolved_model.pair.engine.caching_weights())
         if is_alone:
             resolved_model.pair.engine.prepare_load()
         deferred_drafter = None

@@ -11,6 +11,7 @@ Every refusal is a ModelConfigError that says why. `register` then asks the next
 import logging
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from copy import replace
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Literal
@@ -256,6 +257,13 @@ class ModelEngine(ABC):
     def _refuse_holes(self) -> None:
         if self.options.role == "verifier":  # a damaged draft model changes no answer
             refuse_holes(self.source, self.options)
+
+    def caching_weights(self) -> AbstractContextManager[None]:
+        """Return a context in which `prepare_load` and `load` may use weights that an earlier one has stored on disk.
+
+        If there are none, they may be stored at its end. This suits a process that runs only briefly. Raises UserError.
+        """
+        return nullcontext()
 
     def prepare_load(self) -> None:  # noqa: B027
         """Begin in the background whatever shortens the next `load` of the whole model. It needs the memory plan."""

@@ -10,8 +10,10 @@ outliers of a head's keys before they are quantised to 8 bits (`kv_transforms.py
 """
 
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from copy import replace
+from functools import partial
 from typing import Any, cast
 
 from dspark.models.config import DecoderConfig, ModelConfigError, add_path_to_errors
@@ -20,7 +22,7 @@ from dspark.models.engines import arithmetic, layer_ranges
 from dspark.models.engines.decoders import DecoderEngine
 from dspark.models.engines.engine import AUTO, PACKED, ModelEngineOptions
 from dspark.models.engines.layer_ranges import LayerCost, ModelCosts
-from dspark.models.engines.packed import native_support, quantize
+from dspark.models.engines.packed import native_support, quantize, weight_cache
 from dspark.models.engines.packed.saved_layers import SavedLayers
 from dspark.models.engines.packed.stage import PackedStage
 from dspark.models.engines.packed.target import PackedTarget
@@ -30,6 +32,7 @@ from dspark.models.engines.packed.weights import best_instructions, packed_bytes
 from dspark.models.engines.shares import RankShare, divides_into_whole_blocks
 from dspark.models.files.stored_tensor import StoredTensor
 from dspark.models.files.target_source import TargetSource
+from dspark.models.files.weight_files import gguf_files
 from dspark.native import step_library
 
 _KV_FORMATS_BY_BYTES = {1: "int8", 2: "f16", 4: "fp32"}
@@ -99,6 +102,8 @@ class PackedEngine(DecoderEngine):
         self._layout_before_load = self.layout
         self._weight_bytes: int | None = None
         self._prepared_memory: WeightMemory | None = None
+        self._cache_entry: weight_cache.WeightCacheEntry | None = None
+        self._store_weights: Callable[[], None] | None = None
 
     @staticmethod
     def check_machine() -> None:
@@ -185,8 +190,23 @@ class PackedEngine(DecoderEngine):
             return self.options.draft_quantization
         return self.options.quantization
 
+    @contextmanager
+    def caching_weights(self) -> Iterator[None]:
+        budget_bytes = weight_cache.read_budget_bytes()
+        if weight_cache.MIN_WEIGHT_BYTES <= self.weight_bytes() <= budget_bytes:
+            identity = f"{self.source.path.absolute()} {self.dtype} {self.options.quantization} {self.kernels}"
+            self._cache_entry = weight_cache.WeightCacheEntry(identity, budget_bytes)
+        try:
+            yield
+            if self._store_weights:
+                self._store_weights()
+        finally:
+            self._cache_entry = None
+            self._store_weights = None
+
     def prepare_load(self) -> None:
-        if self.options.threads != 1:
+        is_cached = self._cache_entry is not None and self._cache_entry.begin_reading()
+        if self.options.threads != 1 and not is_cached:
             self._prepared_memory = WeightMemory(int(self.weight_bytes()))
             self._prepared_memory.begin_clearing()
 
@@ -194,10 +214,29 @@ class PackedEngine(DecoderEngine):
         arguments = self._list_arguments(positions, has_ngrams=self._config.ngrams is not None)
         tensors = self._tensors()
         memory, self._prepared_memory = self._prepared_memory, None
-        model = PackedTarget(self._config, tensors, share=share, memory=memory, **arguments)
+        entry, self._cache_entry = self._cache_entry, None
+        if entry is None or share is not None:
+            model = PackedTarget(self._config, tensors, share=share, memory=memory, **arguments)
+        else:
+            key = self._make_cache_key(tensors)
+            mapped = entry.take(key)
+            model = PackedTarget(self._config, tensors, memory=mapped or memory, **arguments)
+            if mapped is None and key == self._make_cache_key(tensors):  # else the files have changed meanwhile
+                self._store_weights = partial(entry.store, key, model.panels.packed_data, model.panels.layouts)
         # A rank does not tune its threads, because its passes also wait for the other ranks.
         self._configure(model, tensors, tunes_threads=share is None)
         return model
+
+    def _make_cache_key(self, tensors: Mapping[str, StoredTensor]) -> str:
+        """Return a digest of all that the packed bytes depend on. Any write to the model's files changes it."""
+        formats = [(name, tensor.kind, tensor.packed_kind, tensor.shape) for name, tensor in tensors.items()]
+        path = self.source.path
+        if path.is_dir():
+            files = [*path.glob("*.json"), *path.glob("*.safetensors")]
+        else:
+            files = [path.with_name(name) for name in gguf_files(path.name)]
+        digest = self.source.weights_digest()
+        return weight_cache.make_key(files, digest, formats, self._config, self.dtype, self.kernels)
 
     def _list_arguments(self, positions: int | None, has_ngrams: bool) -> dict[str, Any]:
         """Return the keyword arguments that a whole target, a rank's share and a pipeline stage have in common."""

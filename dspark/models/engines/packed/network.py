@@ -24,6 +24,7 @@ from dspark.models.engines.packed.kv_transforms import KvTransforms
 from dspark.models.engines.packed.quantize import is_quantized
 from dspark.models.engines.packed.thread_tuner import MIN_LARGE_BATCH_TOKENS, BatchShape, ThreadTuner
 from dspark.models.engines.packed.tree_inputs import TreeInputArrays
+from dspark.models.engines.packed.weight_cache import MappedWeights
 from dspark.models.engines.packed.weight_memory import WeightMemory
 from dspark.models.engines.packed.weights import AlignedBuffer, Panels
 from dspark.models.engines.shares import RankShare, compact_code_bytes
@@ -73,7 +74,7 @@ class PackedNetwork:
         threads: the threads of a pass, by default `step_library.threads()`.
         share: this rank's tensor-parallel shard. `config` and `stored` then describe only that shard.
         ngram_table: the table of a config with `ngrams`.
-        memory: memory for the packed weights, if it was allocated in advance.
+        memory: memory for the packed weights, if it was allocated in advance, or else their cached copy.
     """
 
     def __init__(
@@ -89,7 +90,7 @@ class PackedNetwork:
         threads: int | None = None,
         share: RankShare | None = None,
         ngram_table: NgramTable | None = None,
-        memory: WeightMemory | None = None,
+        memory: WeightMemory | MappedWeights | None = None,
     ) -> None:
         if config.ngrams and ngram_table is None:
             raise ValueError("a network with n-grams needs their table")

@@ -23,8 +23,9 @@ from dspark.models.engines.packed.native_support import obstacle
 from dspark.models.engines.packed.network import PackedNetwork, PassResult
 from dspark.models.engines.packed.rings import PackedRings
 from dspark.models.engines.packed.thread_tuner import ThreadTuner
+from dspark.models.engines.packed.weight_cache import MappedWeights
 from dspark.models.engines.packed.weight_memory import WeightMemory
-from dspark.models.engines.packed.weights import packed_kind
+from dspark.models.engines.packed.weights import Panels, packed_kind
 from dspark.models.engines.shares import RankShare
 from dspark.models.files.ngram_table import NgramTable
 from dspark.models.files.stored_tensor import StoredTensor
@@ -62,7 +63,7 @@ class PackedTarget:
         share: this rank's tensor-parallel shard. `self.config` and the logits then cover only that shard.
         ngram_table: the source's table, which a config with `ngrams` needs.
         layers: the only layers to pack, for the subclass `PackedStage`. `config` then describes only these layers.
-        memory: memory for the packed weights, if it was allocated in advance.
+        memory: memory for the packed weights, if it was allocated in advance, or else their cached copy.
     """
 
     def __init__(
@@ -79,7 +80,7 @@ class PackedTarget:
         share: RankShare | None = None,
         ngram_table: NgramTable | None = None,
         layers: range | None = None,
-        memory: WeightMemory | None = None,
+        memory: WeightMemory | MappedWeights | None = None,
     ) -> None:
         if reason := obstacle(config):
             raise ModelConfigError(reason)
@@ -120,6 +121,10 @@ class PackedTarget:
         self._network.forget_file()
         self._columns = PANEL_COLUMNS[self._network.panels.instruction_set_id]
         self._has_signed_keys = INSTRUCTIONS[self._network.panels.instruction_set_id].startswith("neon")
+
+    @property
+    def panels(self) -> Panels:
+        return self._network.panels
 
     def stage_weights_of(self, other: PackedTarget) -> Callable[[], None]:
         """Return the function that makes this target compute with the weights of `other`. Raises ModelConfigError."""

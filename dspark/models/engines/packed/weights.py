@@ -2,7 +2,7 @@
 
 To *pack* a matrix is to reorder it into *panels*: groups of outputs that are interleaved for SIMD
 (`dspark/native/step/matmul/weight_layout.h`). The matrix keeps the quantisation of its file, unless its
-`StoredTensor.packed_kind` names another format. Packing is about as quick as reading, so nothing is cached on disk.
+`StoredTensor.packed_kind` names another format.
 
 A file is packed in pieces, and each piece's mapped pages are then released, so that the weights are never in memory
 twice. The disk reads ahead meanwhile. A piece is a whole MoE expert if that is larger and must be converted first.
@@ -14,10 +14,12 @@ from functools import cache
 
 import gguf
 import numpy as np
+from msgspec.structs import asdict
 
 from dspark.models.config import ModelConfigError
 from dspark.models.engines.packed.arm_timing import DOTPROD, I8MM, choose_arm_instructions
 from dspark.models.engines.packed.quantize import convert_rows
+from dspark.models.engines.packed.weight_cache import MappedWeights, MatrixLayout
 from dspark.models.engines.packed.weight_memory import WeightMemory
 from dspark.models.files.mapped_pages import read_once
 from dspark.models.files.stored_tensor import NewerFormat, StackedTensors, StoredTensor, block_sizes, format_name
@@ -74,11 +76,15 @@ class Panels:
     """All packed matrices of a model in one allocation, in huge pages where the system has them.
 
     `instructions` is one of `step_library.usable_instructions()`, by default the best. Its SIMD width sets a panel's
-    width. `memory` was allocated in advance, and is used if it is large enough.
+    width. `memory` was allocated in advance, and is used if it is large enough. If it is `MappedWeights`, it holds
+    these very matrices already, and nothing is packed.
     """
 
     def __init__(
-        self, stored: Mapping[str, StoredTensor], instructions: str | None = None, memory: WeightMemory | None = None
+        self,
+        stored: Mapping[str, StoredTensor],
+        instructions: str | None = None,
+        memory: WeightMemory | MappedWeights | None = None,
     ) -> None:
         native = step_library.library()
         assert native is not None
@@ -99,6 +105,25 @@ class Panels:
             needed_bytes += matrix_bytes + -matrix_bytes % _CACHE_LINE_BYTES
         self.size = 0
         """The bytes that are packed so far. Q2_0 may leave the end of the memory unused, which then takes no pages."""
+        self._is_mapped = isinstance(memory, MappedWeights)
+        self.layouts: dict[str, MatrixLayout] = {}
+        """The layout of each packed matrix, by the arguments of `matrix`."""
+        if isinstance(memory, MappedWeights):
+            self.layouts = memory.layouts
+            self.memory = memory.mapping
+            self.base = memory.base
+            self._was_cleared_ahead = False
+            self._populator: huge_pages.Populator | None = None
+        else:
+            self._prepare_memory(memory, needed_bytes)
+
+    @property
+    def packed_data(self) -> memoryview:
+        """The bytes of the matrices that are packed so far."""
+        start = self.base - np.frombuffer(self.memory, np.uint8).ctypes.data
+        return memoryview(self.memory)[start : start + self.size]
+
+    def _prepare_memory(self, memory: WeightMemory | None, needed_bytes: int) -> None:
         # A background thread has been faulting in the memory's pages, which makes the kernel clear them.
         cleared_bytes = memory.end_clearing() if memory else 0
         if memory is None or memory.size_bytes < needed_bytes:
@@ -143,10 +168,18 @@ class Panels:
         if tensor.factors is not None and kind == tensor.kind:  # in another format they are part of the values
             self._output_scales.append(tensor.factors[:: step_library.BLOCK].copy())
             matrix.output_scales = self._output_scales[-1].ctypes.data
-        # Trying the smaller layout first reads the file only once.
-        is_merged = kind == NewerFormat.Q2_0 and self._pack_in_pieces(matrix, tensor, _Q2_0_MERGED, heads, rotary_dim)
-        if not is_merged:
-            self._pack_in_pieces(matrix, tensor, kind, heads, rotary_dim)
+        arguments = f"{name} {heads} {int8_activations} {rotary_dim}"
+        if self._is_mapped:
+            for field, value in asdict(self.layouts[arguments]).items():
+                setattr(matrix, field, value)
+        else:
+            # Trying the smaller layout first reads the file only once.
+            may_merge = kind == NewerFormat.Q2_0
+            if not (may_merge and self._pack_in_pieces(matrix, tensor, _Q2_0_MERGED, heads, rotary_dim)):
+                self._pack_in_pieces(matrix, tensor, kind, heads, rotary_dim)
+            self.layouts[arguments] = MatrixLayout(
+                matrix.format, matrix.int8_activations, matrix.out_features, matrix.column_bytes
+            )
         end = offset + padded(matrix.out_features) * matrix.column_bytes
         self.size = max(self.size, end + -end % _CACHE_LINE_BYTES)
         return matrix
