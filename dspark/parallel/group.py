@@ -115,9 +115,9 @@ class RankGroup:
         """
         peer_socket = self.connections[0].socket
         # Find out whether all ranks are on one host.
-        is_local = self._vote(peer_socket.getsockname()[0] == peer_socket.getpeername()[0])
+        is_local = self.vote(peer_socket.getsockname()[0] == peer_socket.getpeername()[0])
         if backend == "shm" or (is_local and backend != "tcp"):
-            self._shared = shared_memory.open_on_all(self.epoch, self.rank, self.size, self.step_deadline_s, self._vote)
+            self._shared = shared_memory.open_on_all(self.epoch, self.rank, self.size, self.step_deadline_s, self.vote)
         if backend == "shm" and self._shared is None:
             raise UserError(
                 "--distributed-backend shm needs the compiled library, and one /dev/shm with room for all: use auto"
@@ -141,7 +141,7 @@ class RankGroup:
             def broadcast_int(value: int) -> int:
                 return int(self.broadcast(np.array([value]), source=0)[0])
 
-            self._vote(True)  # a barrier with the load deadline, since importing torch can outlast the step deadline
+            self.vote(True)  # a barrier with the load deadline, since importing torch can outlast the step deadline
             with self.together():
                 self._torch = TorchBackend(backend, self.rank, self.size, peer_socket, broadcast_int, device)
                 self._torch.set_deadline(self.step_deadline_s)
@@ -154,7 +154,7 @@ class RankGroup:
 
     def start(self, *, is_first: bool = True) -> None:
         """Wait until all ranks have loaded, at first or new weights later. From here on the step deadline holds."""
-        self._vote(True)  # a barrier
+        self.vote(True)  # a barrier
         self.heartbeats.expect_within(self.step_deadline_s)
         for connection in self.connections:
             connection.timeout_s = self.step_deadline_s
@@ -181,20 +181,30 @@ class RankGroup:
     # Plans.
 
     @contextmanager
-    def together(self, plan: object = None) -> Iterator[None]:
-        """Wrap work that all ranks do, so that an exception on one ends the group. Rank 0 first sends out `plan`."""
+    def together(self, plan: object = None, *, awaits_gpus: bool = False) -> Iterator[None]:
+        """Wrap work that all ranks do, so that an exception on one ends the group. Rank 0 first sends out `plan`.
+
+        With `awaits_gpus`, rank 0 may replay or wait for CUDA graphs, whose collectives call no method here. The step
+        deadline then holds for the block. It ends with `check`, since an aborted collective gives garbage and no error.
+        """
+        begins_leading = (plan is not None or awaits_gpus) and not self._leading
         try:
-            if plan is not None:
+            if begins_leading:
                 self._leading = True
+            if awaits_gpus and self.backend == "nccl":
+                self.heartbeats.computing = self.system.now_s()
+            if plan is not None:
                 self._next_step()
                 for connection in self.connections:
                     self._transfer(connection, connection.send, plan)
             yield
+            if awaits_gpus:
+                self.check()
         except Exception as error:
             self.heartbeats.end(f"{self.heartbeats.name(self.rank)} failed: {type(error).__name__}: {error}")
             raise
         finally:
-            if plan is not None:
+            if begins_leading:
                 self._leading = False
                 self.heartbeats.computing = None
 
@@ -257,6 +267,12 @@ class RankGroup:
     def broadcast[Array: NDArray[Any]](self, values: Array, source: int) -> Array:
         return cast(Array, self.all_gather(values)[source])
 
+    def vote(self, vote: bool) -> bool:
+        """Wait for all ranks, and return whether all voted True. This uses TCP, where the load deadline applies."""
+        votes = np.full(self.size, vote)
+        self._gather_over_tcp(votes.view(np.uint8).data)
+        return bool(votes.all())
+
     def sum_tensor(self, part: Tensor) -> Tensor:
         if self._torch is not None:
             return self._run_torch_collective(self._torch.sum, part.contiguous())
@@ -268,8 +284,13 @@ class RankGroup:
             self.check()
         return total.to(part)
 
-    def all_reduce(self, part: Tensor) -> Tensor:
-        """Sum a layer's partial outputs [..., hidden] as `sum_tensor` does, but in 16 bits if the group is compact."""
+    def all_reduce(self, part: Tensor, *, in_rank_order: bool = False) -> Tensor:
+        """Sum a layer's partial outputs [..., hidden] as `sum_tensor` does, but in 16 bits if the group is compact.
+
+        With `in_rank_order`, NCCL too adds in an order that does not depend on an element's place.
+        """
+        if in_rank_order and self._torch is not None:
+            return self._run_torch_collective(self._torch.sum_in_rank_order, part.contiguous())
         if not self.compact or self._torch is not None:
             return self.sum_tensor(part)
         encoded = self.all_gather(half_precision.encode(part.float().cpu().numpy()))
@@ -336,12 +357,6 @@ class RankGroup:
         # Waiting for later frames could deadlock, because the peer does not read them yet.
         self._transfer(connection, lambda count, _step: connection.flush(except_last=count), self._posted_count)
         self.traffic.waited_s += self.system.now_s() - began_s
-
-    def _vote(self, vote: bool) -> bool:
-        """Wait for all ranks, and return whether all voted True. This uses TCP, where the load deadline applies."""
-        votes = np.full(self.size, vote)
-        self._gather_over_tcp(votes.view(np.uint8).data)
-        return bool(votes.all())
 
     def _next_step(self) -> None:
         self.check()

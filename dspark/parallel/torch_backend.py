@@ -5,7 +5,9 @@ The process group is a private object instead of torch's default group, so it ca
 
 import os
 import socket
+import threading
 from collections.abc import Callable
+from contextlib import suppress
 from datetime import timedelta
 from typing import Any
 
@@ -79,16 +81,27 @@ class TorchBackend:
         self._group.allgather([parts], [parts[self._rank]]).wait()
 
     def sum(self, values: Tensor) -> Tensor:
-        """All-reduce `values` in place."""
-        if self._name == "nccl" or self._size == 2:
+        """All-reduce `values` in place. The results of CPUs must be batch-invariant, so gloo keeps the rank order."""
+        if self._name != "nccl":
+            return self.sum_in_rank_order(values)
+        self._group.allreduce([values]).wait()
+        return values
+
+    def sum_in_rank_order(self, values: Tensor) -> Tensor:
+        """All-reduce `values` in place. A ring would add more than two parts in an order that depends on the place."""
+        if self._size == 2:
             self._group.allreduce([values]).wait()
             return values
-        # Ring all-reduce adds in an order that depends on a token's place, and CPU results must be batch-invariant.
-        first, *others = (torch.empty_like(values) for _ in range(self._size))
-        self._group.allgather([[first, *others]], [values]).wait()
+        first, *others = parts = values.new_empty(self._size, *values.shape).unbind()
+        self._group.allgather([list(parts)], [values]).wait()
         return values.copy_(sum(others, first))
 
     def interrupt(self) -> None:
         """Abort NCCL, which does not notice a dead peer. gloo does notice it, or runs into its deadline."""
         if self._name == "nccl":
+            threading.Thread(target=self._abort, name="dspark-nccl-abort", daemon=True).start()
+
+    def _abort(self) -> None:
+        """End NCCL's kernels at once. The call then waits until all CUDA graphs with a collective are destroyed."""
+        with suppress(RuntimeError):  # that wait has timed out
             self._group.abort()

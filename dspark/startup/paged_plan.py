@@ -51,6 +51,8 @@ _DRIVER_BYTES = GIB // 2
 """An estimate of the driver's context, of loaded kernels, and of the allocator's slack."""
 _SCRATCH_BYTES = GIB // 4
 """The scratch memory of attention, and the CUDA graphs themselves."""
+_NCCL_BYTES = GIB // 2
+"""An estimate of NCCL's buffers, which it allocates after the plan is made."""
 _LOGIT_BYTES = 2 * 4  # in fp32: the round's own, and as many in the memory pool of its graphs
 _HISTORY_BYTES_PER_TOKEN = 8
 _SLACK_TOKENS = 256
@@ -67,6 +69,8 @@ class PagedServer(Struct, frozen=True, kw_only=True):
     gpu_total_bytes: float
     in_round_drafter: Footprint | None = None
     shares_gpu: bool = False
+    has_ranks: bool = False
+    """Whether the target is rank 0's share of a model. No other rank of equal shares needs more memory."""
 
 
 class _PagedLayout(Struct, frozen=True):
@@ -138,6 +142,7 @@ class _PagedLayout(Struct, frozen=True):
             + shape.slots * shape.max_context * _HISTORY_BYTES_PER_TOKEN
             + count_sampler_bytes(shape.slots, server.vocab_size, sampled_rows, server.depth)
             + _SCRATCH_BYTES
+            + (_NCCL_BYTES if server.has_ranks else 0)
         )
         workers = self.base.drafter.workers
         worker_bytes = sum(gpu_usage(worker, shape).total_bytes + gpu_overhead_bytes(worker) for worker in workers)
@@ -238,6 +243,20 @@ def make_paged_plan(
         pool_bytes=layout.pool_bytes,
         missing_gpu_bytes=max(-layout.count_spare_gpu_bytes(default_share=1), 0),
     )
+
+
+def fit_follower_pool(share: Footprint, planned: CacheShape, free: MemoryAmount, gpu_total_bytes: float) -> int:
+    """Return how many tokens of rank 0's `planned` pool fit on another rank, which has loaded its `share` already."""
+    free = free._replace(gpu_bytes=free.gpu_bytes + _DRIVER_BYTES)  # that is taken by now, as are the weights
+    unloaded = replace(share, weight_bytes=0, pinned_bytes=0)
+    base = MemoryLayout(unloaded, NO_DRAFTER, planned, free._replace(is_unified=False), ModelOptions())
+    layout = _PagedLayout(base, PagedServer(vocab_size=0, depth=0, gpu_total_bytes=gpu_total_bytes), free.is_unified)
+
+    def fits(pool_tokens: int) -> bool:
+        smaller = layout.with_shape(planned.slots, planned.max_context, pool_tokens)
+        return smaller.count_spare_gpu_bytes(default_share=1) >= 0
+
+    return largest_fitting(range(planned.kv_cache_tokens + 1), fits)
 
 
 def _rank(layout: _PagedLayout) -> tuple[float, ...]:

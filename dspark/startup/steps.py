@@ -19,6 +19,7 @@ next choice of a drafter replaces it. A `Footprint` lists the bytes that a model
 from collections.abc import Callable, Iterator, Sequence
 from copy import replace
 from functools import cache, partial
+from typing import TYPE_CHECKING, cast
 
 from dspark.drafters.draft_window import max_cached_taps, max_running_taps
 from dspark.drafters.mtp import companion
@@ -46,6 +47,9 @@ from dspark.startup.speculative import SpeculativeConfig
 from dspark.startup.worker_origin import WorkerOrigin
 from dspark.targets.outline import SourceOutline
 from dspark.targets.source import LocatedTarget
+
+if TYPE_CHECKING:
+    from dspark.models.engines.on_cuda.engine import CudaEngine
 
 Say = Callable[[str], None]
 """A function that shows one line to the user."""
@@ -111,6 +115,9 @@ def fit(
 
     pair, workers = _measure_workers(pair, worker_options, 0 if pair.drafts_in_round else worker_count, say)
     target = pair.engine.footprint()
+    if pair.engine.name == CUDA:  # plan rank 0's GPU, which also has the LM head, the sampler and the drafter
+        target = cast("CudaEngine", pair.engine).rank_footprint(0)
+        device_count = 1
     drafter_cost = _drafter_cost(pair, target, workers, device_count, caches_prefixes, has_remote_workers)
     if free is None:
         free = memory.memory_for([target, *workers], pair.engine.options.device, device_count)
@@ -133,6 +140,7 @@ def fit(
             gpu_total_bytes=memory.free_memory(request.device, total=True) if is_this_machine else free.gpu_bytes,
             in_round_drafter=in_round.measure_drafter(pair, worker_options) if pair.drafts_in_round else None,
             shares_gpu=shares_gpu or has_remote_workers,  # such a worker may run on this GPU too
+            has_ranks=pair.engine.options.ranks > 1,
         )
         workers = [server.in_round_drafter] if server.in_round_drafter else workers
         plan_with = partial(make_paged_plan, target, free, request, drafter_cost, server)

@@ -51,11 +51,15 @@ from dspark_spark.monitoring.metrics import ServerMetrics
 
 if TYPE_CHECKING:
     from dspark.models.engines.packed.engine import PackedEngine
+    from dspark_spark.cuda_runner.rank_leader import PagedGroupTarget
     from dspark_spark.stages.pipeline import Pipeline
 
 
 class LocalDrafterError(ModelConfigError):
     """The target has loaded, but the drafter that runs in the same process has failed to load."""
+
+    loaded_ranks: Target | None = None
+    """The target, if GPU ranks share it. They load only once, so another `build` must be given it."""
 
 
 class SparkSettings(Struct, frozen=True):
@@ -74,6 +78,8 @@ class SparkSettings(Struct, frozen=True):
     list_paired_machines: Callable[[], Sequence[DraftingMachine]] | None = None
     group: RankGroup | Pipeline | None = None
     """The ranks or the pipeline stages that share the target, if there are several."""
+    loaded_ranks: Target | None = None
+    """The target that an earlier `build` has loaded on this group."""
     stage_layers: Sequence[range] = ()
     """The layers of each pipeline stage, if they have been divided already."""
     cache_sizes: CacheSizes | None = None
@@ -96,6 +102,7 @@ class TargetLoading(Struct, frozen=True):
     tp_sampler: str
     cache_shape: CacheShape
     cache_sizes: CacheSizes | None = None
+    loaded_ranks: Target | None = None
     facts: dict[str, object] = {}
     group_facts: dict[str, object] = {}
 
@@ -112,15 +119,13 @@ class TargetLoading(Struct, frozen=True):
             return engine.load(self.slot_tokens)
         if not isinstance(group, RankGroup):
             return self._load_pipeline(group, cast("PackedEngine", engine), layers)
-        from dspark_spark.ranks import group_target
-
-        model = group_target.lead(group, engine.source.config, self.tp_sampler, engine.load, self.slot_tokens)
+        model, tp_sampler = self._load_ranks(group, engine)
         self.facts.update(tensor_parallel_size=group.size, distributed_backend=group.backend)
         if group.compact:
             self.facts.update(rank_exchange="compact")
         if group.weights:
             self.facts.update(rank_shares=list(group.weights))
-        self.group_facts.update(group_epoch=group.epoch, ranks=group.hosts, tp_sampler=str(self.tp_sampler))
+        self.group_facts.update(group_epoch=group.epoch, ranks=group.hosts, tp_sampler=tp_sampler)
         return model
 
     def forget_group(self) -> None:
@@ -129,6 +134,17 @@ class TargetLoading(Struct, frozen=True):
             self.group_facts.pop(name, None)
         for name in ("tensor_parallel_size", "distributed_backend", "rank_exchange", "rank_shares", "stage_kernels"):
             self.facts.pop(name, None)
+
+    def _load_ranks(self, group: RankGroup, engine: ModelEngine) -> tuple[Target, str]:
+        """Return the group's target, and the way in which it divides the LM head."""
+        from dspark_spark.ranks import group_target, rank
+
+        if engine.name == CUDA:
+            from dspark_spark.cuda_runner import rank_leader
+
+            return self.loaded_ranks or rank_leader.lead(group, engine, self.slot_tokens), rank.REPLICATED
+        model = group_target.lead(group, engine.source.config, self.tp_sampler, engine.load, self.slot_tokens)
+        return model, str(self.tp_sampler)
 
     def _load_pipeline(self, pipeline: Pipeline, engine: PackedEngine, layers: Sequence[range]) -> Target:
         from dspark_spark.stages.pipeline_target import describe_mixed_kernels
@@ -218,12 +234,14 @@ def build(pair: ModelPair, settings: SparkSettings) -> LoadedVerifier:
     slots = settings.engine.slots
     cache_shape = CacheShape(slots, slot_tokens, settings.engine.kv_cache_tokens or slots * slot_tokens)
     load_target = TargetLoading(
-        model_engine, slot_tokens, settings.options.tp_sampler, cache_shape, settings.cache_sizes
+        model_engine, slot_tokens, settings.options.tp_sampler, cache_shape, settings.cache_sizes, settings.loaded_ranks
     )
     expected_times = _estimate_wait_times(pair, settings)  # after the load, this would read a GGUF's large header again
     model = load_target(settings.group, layers=settings.stage_layers)
     metrics = ServerMetrics(depth)
     engine_settings = _with_pipeline_cache_limits(settings)
+    if settings.group is not None and model_engine.name == CUDA:
+        engine_settings = _fit_to_gpu_ranks(engine_settings, cast("PagedGroupTarget", model), cache_shape)
     engine_core = Engine(
         model,
         tokenizer,
@@ -298,7 +316,9 @@ def _load_cuda_runner(
         )
     except ModelConfigError as error:
         parts.close()
-        raise LocalDrafterError(str(error)) from None
+        failure = LocalDrafterError(str(error))
+        failure.loaded_ranks = model if settings.group else None
+        raise failure from None
 
 
 def _with_pipeline_cache_limits(settings: SparkSettings) -> EngineSettings:
@@ -307,6 +327,13 @@ def _with_pipeline_cache_limits(settings: SparkSettings) -> EngineSettings:
     if group is None or isinstance(group, RankGroup) or group.cache_limits is None:
         return settings.engine
     return replace(settings.engine, cache_limits=group.cache_limits)
+
+
+def _fit_to_gpu_ranks(settings: EngineSettings, model: PagedGroupTarget, shape: CacheShape) -> EngineSettings:
+    """Return the engine's settings with a KV pool that every rank has the VRAM for. Raises UserError."""
+    planned = shape._replace(max_context=settings.max_context)
+    pool_tokens = model.fit_pool(planned, settings.max_num_batched_tokens)
+    return replace(settings, kv_cache_tokens=pool_tokens) if pool_tokens < planned.kv_cache_tokens else settings
 
 
 def _open_answer_memory(

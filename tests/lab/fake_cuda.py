@@ -7,8 +7,8 @@ Like CUDA it refuses mixed devices, `.numpy()`, a generator of the host and prod
 download arrives only at the next wait, and the source of a non-blocking upload must stay as it is until then.
 
 A *launch* is one call from Python that computes on the device; on a card some of them are several kernels. Memory is
-that of the tensors, without an allocator's slack or a kernel's workspace. There is one stream, no NCCL, and the
-arithmetic is the CPU's.
+that of the tensors, without an allocator's slack or a kernel's workspace. There is one stream, `fake_nccl` for
+NCCL, and the arithmetic is the CPU's.
 
 It uses plain torch operators, unless `TRITON_INTERPRET=1` lets Triton interpret the kernels. In tests,
 `FakeCuda(is_integrated=True)` claims to share the host's RAM, as a DGX Spark does.
@@ -23,6 +23,7 @@ import time
 import weakref
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, nullcontext
+from copy import copy
 from dataclasses import asdict, dataclass
 from types import SimpleNamespace
 from typing import Any, Literal
@@ -35,14 +36,19 @@ from torch.utils._python_dispatch import TorchDispatchMode  # where torch's manu
 
 from dspark.drafters import gpu_operators
 from dspark.models.engines.on_cuda import trial
-from dspark.models.engines.on_cuda.paged_attention import PagedOperators
+from dspark.models.engines.on_cuda.paged_attention import PagedAttention, PagedOperators
+from dspark.models.engines.on_torch.linear import Linear
+from dspark.models.engines.on_torch.matrix import Matrix
 from dspark.process.children import link
 from tests.lab.fake_graphs import graph_functions
+from tests.lab.fake_nccl import FakeNccl
 
 CPU = torch.device("cpu")
 NAME = "stand-in for CUDA"
 REPORT = "fake cuda: "
 """Starts the line of JSON with which each process of a command ends."""
+EQUAL_BITS_VARIABLE = "FAKE_CUDA_EQUAL_BITS"
+"""The environment variable that replaces the plain operators with `EqualBitsReference`."""
 COMMAND_VRAM_BYTES = 16 << 30
 """The VRAM that a command sees. A KV cache may reserve nearly all of it, which the host must be able to grant."""
 Effect = Literal["view", "allocation", "launch", "upload", "download"]
@@ -115,6 +121,27 @@ class CapturedReference(PagedOperators):
     can_capture = True
 
 
+class EqualBitsReference(CapturedReference):
+    """The reference with products and attention in fp64. Rounded to bf16, their bits ignore the batch, as the kernels'.
+
+    It converts whole matrices and KV caches in each call, so it suits only tiny models without quantised weights.
+    """
+
+    def linear(self, weight: Matrix, bias: Tensor | None = None) -> Linear:
+        linear = Linear(weight, bias)
+        linear._matmul = lambda x: (x.double() @ weight.codes.double().T).to(x.dtype)
+        return linear
+
+    def lm_head(self, weight: Matrix) -> Linear:
+        return self.linear(weight)
+
+    def attend_to_pages(self, queries: Tensor, attention: PagedAttention, layer: int, sinks: Tensor | None) -> Tensor:
+        pages = attention.find_pages(layer)
+        in_fp64 = copy(attention)
+        in_fp64.find_pages = lambda _: pages._replace(pages=pages.pages.double())
+        return super().attend_to_pages(queries.double(), in_fp64, layer, sinks).to(queries.dtype)
+
+
 class FakeCuda:
     """A context in which the machine has `devices` GPUs, which share `capacity` bytes of VRAM.
 
@@ -158,13 +185,13 @@ class FakeCuda:
 
         self._exits.enter_context(mock.patch.object(threading.Thread, "start", start_on_device))
         self._exits.enter_context(mock.patch.multiple(torch.cuda, **_cuda_functions(self)))
+        self._exits.enter_context(mock.patch.object(torch.distributed, "ProcessGroupNCCL", FakeNccl, create=True))
         # In a CUDA build of torch, its optimisers would look for the real card's stream.
         self._exits.enter_context(mock.patch.object(torch.accelerator, "current_accelerator", return_value=None))
         if not os.environ.get("TRITON_INTERPRET"):
+            operators = EqualBitsReference() if os.environ.get(EQUAL_BITS_VARIABLE) else CapturedReference()
             for module in trial, gpu_operators:
-                self._exits.enter_context(
-                    mock.patch.object(module, "choose_operators", return_value=CapturedReference())
-                )
+                self._exits.enter_context(mock.patch.object(module, "choose_operators", return_value=operators))
         self._exits.enter_context(_Calls(self))
         return self
 
@@ -255,7 +282,7 @@ class FakeCuda:
             pinned.untyped_storage().fake_pinned = True
             self.counts.pinned_allocations += 1
             return pinned
-        for early_hook in self.early_hooks:
+        for early_hook in tuple(self.early_hooks):  # another thread may end its capture
             early_hook(function, args)
         call = Call(name, function, args, kwargs)
         if name in ("to", "cpu", "cuda"):
@@ -280,7 +307,7 @@ class FakeCuda:
                 self.counts.downloads += 1
         if call.blocking:
             self.wait()
-        for hook in self.hooks:
+        for hook in tuple(self.hooks):
             hook(call)
 
     def _move(self, call: Call) -> bool:

@@ -16,6 +16,21 @@ from torch.utils._pytree import tree_leaves
 
 _MAX_SAVED_BYTES = 16 << 20
 """The size of a kernel's largest input that a capture puts back. A real model's weights would take too long."""
+_thread = threading.local()
+
+
+def find_graph_phase() -> str:
+    """Return "capture" or "replay" while this thread does that, and otherwise "eager"."""
+    return getattr(_thread, "phase", "eager")
+
+
+@contextmanager
+def _in_phase(phase: str) -> Iterator[None]:
+    _thread.phase = phase
+    try:
+        yield
+    finally:
+        del _thread.phase
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,7 +83,7 @@ class FakeGraph:
         written: list[tuple[Tensor, Any]] = []
         if name == "__setitem__":
             written.append((args[0], args[1]))
-        elif name == "copy_":
+        elif name in ("copy_", "index_add_"):
             written.append((args[0], ...))
         elif str(getattr(function, "__module__", "")).startswith("dspark."):  # a kernel, which may write to any input
             inputs = [each for each in tree_leaves(args) if isinstance(each, Tensor)]
@@ -93,7 +108,7 @@ class FakeGraph:
         def found(value: object) -> object:
             return made[value.number] if isinstance(value, _Made) else value
 
-        with self._gpu.unseen(), torch.inference_mode():
+        with self._gpu.unseen(), torch.inference_mode(), _in_phase("replay"):
             for function, args, kwargs in self._calls:
                 made += _results(function(*_mapped(args, found), **_mapped(kwargs, found)))
         self._gpu.counts.launches += 1
@@ -107,7 +122,8 @@ def graph_functions(gpu: Any) -> dict[str, Any]:
         gpu.hooks.append(graph.record)
         gpu.early_hooks.append(graph.save_inputs)
         try:
-            yield
+            with _in_phase("capture"):
+                yield
         finally:
             gpu.hooks.remove(graph.record)
             gpu.early_hooks.remove(graph.save_inputs)

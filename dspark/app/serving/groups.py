@@ -18,6 +18,7 @@ from dspark.app.serving import model_setup, process_setup, worker_setup
 from dspark.app.serving.placement import RankPlacement
 from dspark.errors import UserError
 from dspark.models.engines import arithmetic
+from dspark.models.engines.engine import CUDA, TORCH
 from dspark.process.hardware import device_health
 from dspark.process.installation import packages
 from dspark.startup.request import AUTO
@@ -26,6 +27,7 @@ from dspark.startup.settings import LinkOptions, ModelOptions
 if TYPE_CHECKING:
     from dspark.app.serving.rank_process import RankProcess
     from dspark.models.engines.engine import ModelEngine
+    from dspark.models.engines.on_cuda.engine import CudaEngine
     from dspark.models.engines.packed.engine import PackedEngine
     from dspark_workers.server import WorkerSettings
 
@@ -152,7 +154,10 @@ def verifier_process(
         "--rank-exchange": place.options.rank_exchange.value,
         "--tp-sampler": place.options.tp_sampler.value,
     }
-    if engine.name == "torch":  # it also takes the models that the packed engine declines, whatever --dtype says
+    if engine.name in (
+        CUDA,
+        TORCH,
+    ):  # torch also takes what the packed engine declines, whatever --dtype says
         facts[_TORCH_VERSION] = packages.torch_version() or "none"
     if place.is_pipeline:  # it sizes the ring buffers of sliding windows
         facts["the longest image span (--image-max-tokens)"] = str(engine.description.max_image_span_tokens)
@@ -175,6 +180,10 @@ def follow_verifier(place: RankPlacement, options: ModelOptions, link: LinkOptio
     with verifier_process(place, options, engine, link).joined() as group:
         if place.is_pipeline:
             follower.follow(group, cast("PackedEngine", engine), local_size=place.local_size, reloads_weights=True)
+        elif engine.name == CUDA:
+            from dspark_spark.cuda_runner import rank_follower
+
+            rank_follower.follow(group, cast("CudaEngine", engine))
         else:
             group_target.follow(
                 group, engine.source.config, place.options.tp_sampler, engine.load, reloading_engine=engine

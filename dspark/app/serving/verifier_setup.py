@@ -276,6 +276,7 @@ def load_spark(pair: ModelPair, settings: SparkSettings) -> LoadedVerifier:
             raise
         drafter_kind = pair.in_process.graph.drafter_type.value if pair.in_process else "drafter"
         reason = f"the {drafter_kind} does not load beside the target ({error})"
+        settings = replace(settings, loaded_ranks=error.loaded_ranks)
 
     garbage.collect_all()
     if choose_drafter_fallback(settings.has_remote_workers) is DrafterFallback.REMOTE_ONLY:

@@ -137,8 +137,8 @@ def _list_general_engines() -> list[str]:
 
 def _may_choose_cuda(options: ModelEngineOptions) -> bool:
     """Return whether `--engine auto` asks the engine `cuda`. Elsewhere its refusal would only lengthen messages."""
-    is_single_target = options.role == "verifier" and options.process_count == 1
-    return is_single_target and options.device != "cpu" and options.dtype == "bf16"
+    has_all_layers = options.role == "verifier" and options.pipeline_stages == 1
+    return has_all_layers and options.device != "cpu" and options.dtype == "bf16"
 
 
 def _explain_lack_of_stages(options: ModelEngineOptions) -> str:

@@ -14,7 +14,7 @@ Every expert is divided like a dense MLP, so that the ranks have equal work whic
 import math
 from collections.abc import Mapping, Sequence
 from copy import replace
-from typing import TYPE_CHECKING, Any, Protocol, Self, cast, runtime_checkable
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, Self, cast, runtime_checkable
 
 import numpy as np
 from gguf import GGMLQuantizationType as Kind
@@ -172,6 +172,13 @@ class _BlockWidths(Struct, frozen=True):
     experts: int = BLOCK
 
 
+class _PlannedRank(NamedTuple):
+    """A stand-in for `NetworkRanks`, with only the fields that a `RankShare` needs in order to divide a model."""
+
+    rank: int
+    size: int
+
+
 class RankShare(Struct, frozen=True):
     """The part of a model that one tensor-parallel rank holds."""
 
@@ -206,6 +213,13 @@ class RankShare(Struct, frozen=True):
         vocabulary = config.draft_vocab_size if isinstance(config, DrafterSizes) else config.vocab_size
         vocab_bounds = tuple(divide(vocabulary, weights))
         return cls(ranks, config, weights, compact or needs_compact(config), whole_head, vocab_bounds)
+
+    @classmethod
+    def for_planning(
+        cls, config: DecoderConfig, rank: int, size: int, *, whole_head: bool = False, compact: bool = False
+    ) -> RankShare:
+        """Compute a share as `of` does, for a group that does not exist yet. It can be measured, but not run."""
+        return cls.of(config, cast(NetworkRanks, _PlannedRank(rank, size)), whole_head=whole_head, compact=compact)
 
     def aligned_to(self, stored: Mapping[str, StoredTensor]) -> RankShare:
         """Return the nearest share whose cuts leave these tensors' quantisation blocks whole, where one exists."""

@@ -77,7 +77,10 @@ class ParallelismOptions:
     ] = RankTransport.AUTO
     tp_sampler: Annotated[
         RankSamplingMode,
-        Option(help="How ranks split the output head and the sampling: by token ids, not at all, or by requests."),
+        Option(
+            help="How ranks split the output head and the sampling: by token ids, not at all, or by requests. The "
+            "engine cuda never splits them."
+        ),
     ] = RankSamplingMode.VOCABULARY
     rank_exchange: Annotated[
         RankExchange,

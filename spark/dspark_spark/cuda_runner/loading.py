@@ -14,6 +14,7 @@ from dspark.sampling.on_device.check import check_kernels
 from dspark.startup.speculative import ResolvedDrafter
 from dspark.targets.identity import tokenizer_hash
 from dspark.targets.outline import TargetOutline
+from dspark_spark.cuda_runner.rank_leader import PagedGroupTarget, RankRunner
 from dspark_spark.cuda_runner.runner import CudaRunner
 
 logger = logging.getLogger(__name__)
@@ -31,9 +32,13 @@ def load_runner(
 ) -> CudaRunner:
     """Load the drafter, unless workers run it, and make room for it in the KV caches. Raises ModelConfigError."""
     target = cast(PagedTarget, model)
+    make_runner = CudaRunner
+    if isinstance(model, PagedGroupTarget):
+        target = model.local_target
+        make_runner = RankRunner
     has_sampler_kernels = target.decoder.operators.uses_kernels and _try_sampler(target.decoder.network.device)
     if drafter is None or has_workers:
-        return CudaRunner(max_prefill_tokens, has_sampler_kernels, drafter)
+        return make_runner(max_prefill_tokens, has_sampler_kernels, drafter)
     proposer = load_proposer(
         drafter.config, outline, target.decoder, favours_repetition=favours_repetition, shortlist=shortlist
     )
@@ -41,7 +46,7 @@ def load_runner(
     if layout := model.description.layout:  # a stored prefix has this drafter's entries too
         identity = drafter.config.compatibility(outline, tokenizer_hash(outline.tokenizer())).draft_identity
         model.description = replace(model.description, layout=f"{layout}; drafter {identity!r}")
-    return CudaRunner(max_prefill_tokens, has_sampler_kernels, drafter, proposer)
+    return make_runner(max_prefill_tokens, has_sampler_kernels, drafter, proposer)
 
 
 def _try_sampler(device: torch.device) -> bool:

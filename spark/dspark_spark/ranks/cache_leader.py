@@ -77,9 +77,12 @@ class CacheLeader(ABC):
     def _restore_stored(self, plan: plans.RestoreRows | plans.RestoreState, stored: Saved) -> bool:
         """Give each process its part of what `collect` has returned, and return whether all could restore it."""
 
-    def new_cache(self, slots: int, length: int, pool: int | None = None) -> CacheHandle:
+    def new_cache(
+        self, slots: int, length: int, pool: int | None = None, max_prefill_tokens: int | None = None
+    ) -> CacheHandle:
         cache = CacheHandle(next(self._names))
-        self._change(plans.NewCache(cache.name, slots, length, pool, self._list_unreferenced(self._local.caches)))
+        gone = self._list_unreferenced(self._local.caches)
+        self._change(plans.NewCache(cache.name, slots, length, pool, gone, max_prefill_tokens))
         self._handles[cache.name] = cache
         return cache
 

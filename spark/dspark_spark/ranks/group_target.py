@@ -35,10 +35,17 @@ Loader = Callable[[int, RankShare], Target]
 
 def lead(group: RankGroup, config: DecoderConfig, sampler: str, load: Loader, positions: int) -> Target:
     """Load the target on rank 0, and return it once all ranks have loaded and computed one token's logits."""
-    with group.together(plans.Load(positions)), end_group_on_invalid_data(group):
-        target = GroupTarget(*_load(group, config, sampler, load, positions))
+    target = GroupTarget(*load_as_leader(group, config, sampler, load, positions))
     target.forward(target.new_cache(slots=1, length=1), [Segment(slot=0, start=0, tokens=[0])])
     return target
+
+
+def load_as_leader(
+    group: RankGroup, config: DecoderConfig, sampler: str, load: Loader, positions: int
+) -> tuple[TensorParallelRank, ModelDescription, reloading.PartLoader]:
+    """Make all ranks load their shares, and return the arguments of a `GroupTarget`."""
+    with group.together(plans.Load(positions)), end_group_on_invalid_data(group):
+        return _load(group, config, sampler, load, positions)
 
 
 def follow(
@@ -48,11 +55,13 @@ def follow(
     load: Loader,
     max_bytes: float = math.inf,
     reloading_engine: ModelEngine | None = None,
+    run_gpu_plan: Callable[[TensorParallelRank, plans.GpuPlan], None] | None = None,
 ) -> None:
     """Load the target on a rank other than 0, and run rank 0's plans until it stops. Raises GroupBrokenError.
 
     `max_bytes` limits the memory that rank 0 may take here besides the weights. Only with the `reloading_engine`,
-    which is the one behind `load`, may rank 0 name a checkpoint on this machine for new weights.
+    which is the one behind `load`, may rank 0 name a checkpoint on this machine for new weights. A rank of the
+    engine `cuda` gives `run_gpu_plan`.
     """
     with group.following(), end_group_on_invalid_data(group):
         load_plan = next(group.plans(Decoder(plans.Load)), None)
@@ -66,7 +75,10 @@ def follow(
                 reloading.reload_on_rank(group, plan, reloading_engine, rank.model, load_share)
                 continue
             try:
-                _run_plan(rank, plan)
+                if run_gpu_plan is not None and isinstance(plan, plans.GpuPlan):
+                    run_gpu_plan(rank, plan)
+                else:
+                    _run_plan(rank, plan)
             except ShardError:
                 raise
             except ValueError as error:  # only the model knows some rules, such as how far a state can roll back

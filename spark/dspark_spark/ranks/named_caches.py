@@ -2,7 +2,7 @@
 
 from typing import Any, cast
 
-from dspark.models.segments import RecurrentTarget, SavingTarget, Target
+from dspark.models.segments import PagedWindowTarget, RecurrentTarget, SavingTarget, Target
 from dspark_spark.ranks import plans
 
 
@@ -21,6 +21,8 @@ class NamedCaches:
             for name in plan.gone:  # rank 0 no longer uses these
                 del by_name[name]
         match plan:
+            case plans.NewCache(cache, slots, length, pool, _, prefill_tokens) if self.model.description.is_paged:
+                self.caches[cache] = cast(PagedWindowTarget, self.model).new_cache(slots, length, pool, prefill_tokens)
             case plans.NewCache(cache, slots, length, pool):
                 self.caches[cache] = self.model.new_cache(slots, length, pool)
             case plans.CopyRows(cache, source, slot, count, start):

@@ -51,6 +51,7 @@ class PlanChecker:
         self._caches: dict[int, _CacheUse] = {}
         self._saved_bytes: dict[int, int] = {}
         self._logit_rows = 0
+        self._rounds: plans.BeginRounds | None = None
 
     def admit(self, plan: plans.Plan) -> None:
         """Record a plan that is about to run. Raises PlanError."""
@@ -67,6 +68,8 @@ class PlanChecker:
                 transient_bytes = max(map(sum, sizes), default=0)
             case plans.Collect(name):
                 _require(name in self._saved_bytes, "an unknown prefix")
+            case plans.FitPool() | plans.BeginRounds() | plans.Round():
+                self._admit_gpu_plan(plan)
             case plans.GatherExchangeTimes() | plans.ReloadWeights():
                 pass
             case _:
@@ -77,6 +80,17 @@ class PlanChecker:
                 f"rank 0 needs {needed_bytes / 2**30:.2f} GiB for caches on this machine, which allows "
                 f"{self._max_bytes / 2**30:.2f}: give the server a smaller --kv-cache-tokens or --prefix-cache-gib"
             )
+
+    def _admit_gpu_plan(self, plan: plans.GpuPlan) -> None:
+        _require(self._share.is_paged, "work for another engine")
+        if isinstance(plan, plans.BeginRounds):
+            self._require_positions(plan.cache, slot=0)
+            self._rounds = plan
+        elif isinstance(plan, plans.Round):
+            if self._rounds is None:
+                raise PlanError("rank 0 has sent a round before its buffers")
+            tokens = self._admit_segments(self._rounds.cache, plan.segments)
+            _require(tokens <= plan.token_count <= self._rounds.max_pass_tokens, "a pass of the wrong size")
 
     def _admit_cache_change(self, plan: plans.CachePlan) -> None:
         match plan:
@@ -111,15 +125,19 @@ class PlanChecker:
 
     def _admit_pass(self, plan: plans.Forward) -> int:
         """Check a pass, and return an estimate of the bytes of its activations and logits."""
-        _require(len({segment.slot for segment in plan.segments}) == len(plan.segments), "two segments for one slot")
-        for segment in plan.segments:
-            self._admit_segment(plan.cache, segment)
-        tokens = sum(len(segment.tokens) for segment in plan.segments)
+        tokens = self._admit_segments(plan.cache, plan.segments)
         rows = plan.logit_rows
         _require(len(rows) <= tokens and max(rows, default=0) < tokens, "logits outside its pass")
         self._logit_rows = len(rows)
         activation_count = tokens * _ACTIVATION_WIDTHS * self._share.hidden_size
         return 4 * (activation_count + len(rows) * self._share.vocab_size)  # fp32
+
+    def _admit_segments(self, cache: int, segments: list[Segment]) -> int:
+        """Check the segments of a pass, and return their number of tokens."""
+        _require(len({segment.slot for segment in segments}) == len(segments), "two segments for one slot")
+        for segment in segments:
+            self._admit_segment(cache, segment)
+        return sum(len(segment.tokens) for segment in segments)
 
     def _admit_segment(self, cache: int, segment: Segment) -> None:
         tokens = segment.tokens

@@ -40,6 +40,7 @@ class NewCache(_Plan):
     """Each rank drops the KV caches named in `gone`, and then makes a KV cache with the name `cache`.
 
     `length` is the number of positions in each slot, and `pool` the number that all slots may hold together.
+    Only a `PagedWindowTarget` is given `max_prefill_tokens`.
     """
 
     cache: int
@@ -47,6 +48,7 @@ class NewCache(_Plan):
     length: Length
     pool: Count | None
     gone: list[int]
+    max_prefill_tokens: Count | None = None
 
 
 class CopyRows(_Plan):
@@ -152,5 +154,33 @@ class ReloadWeights(_Plan):
     weights_digest: str
 
 
+class FitPool(_Plan):
+    """Each GPU rank reports how many of the `pool` tokens of this KV cache its memory can hold."""
+
+    slots: Annotated[int, Meta(ge=1, le=MAX_SLOTS)]
+    length: Length
+    pool: Count
+    max_prefill_tokens: Count
+
+
+class BeginRounds(_Plan):
+    """Each GPU rank makes the buffers for the `Round` plans that follow, which all use this KV cache."""
+
+    cache: int
+    max_pass_tokens: Length
+    uses_graphs: bool
+
+
+class Round(_Plan):
+    """Each GPU rank runs the pass of a round, padded to at least `token_count` tokens. It computes no logits.
+
+    The token ids come from rank 0's GPU, because those of `segments` have placeholders for a local drafter's drafts.
+    """
+
+    segments: list[Segment]
+    token_count: Length
+
+
+GpuPlan = FitPool | BeginRounds | Round
 CachePlan = NewCache | CopyRows | FreeSlot | SaveRows | RestoreRows | SaveState | RestoreState
-Plan = CachePlan | Collect | Distribute | Forward | Answer | Fetch | GatherExchangeTimes | ReloadWeights
+Plan = CachePlan | GpuPlan | Collect | Distribute | Forward | Answer | Fetch | GatherExchangeTimes | ReloadWeights

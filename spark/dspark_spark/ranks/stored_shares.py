@@ -26,7 +26,7 @@ def collect(group: RankGroup, local_share: Saved, max_share_bytes: float = math.
     local_sizes = np.full(MAX_SAVED_ARRAYS, -1)  # -1 pads the list to the same length on all ranks
     local_sizes[: len(local_share)] = [array.nbytes for array in local_share]
     sizes = [[size for size in padded if size >= 0] for padded in group.all_gather(local_sizes).tolist()]
-    if max(map(sum, sizes)) > max_share_bytes:
+    if max(map(sum, sizes[1:])) > max_share_bytes:
         raise ShardError("another rank has announced more bytes than its share of a prefix can have")
     other_shares = [_move(group, local_share, sizes[rank], source=rank, destination=0) for rank in range(1, group.size)]
     return join_shares([local_share, *other_shares])

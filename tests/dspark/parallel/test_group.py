@@ -200,7 +200,7 @@ def test_a_rank_that_encrypts_does_not_follow_rank_0_into_the_clear(port):
 def test_gloo_and_nccl_connect_hosts_only_on_a_private_network(
     port, monkeypatch, backend, device, private_network, chosen
 ):
-    monkeypatch.setattr(RankGroup, "_vote", lambda self, vote, real=RankGroup._vote: real(self, False))  # not one host
+    monkeypatch.setattr(RankGroup, "vote", lambda self, vote, real=RankGroup.vote: real(self, False))  # not one host
     address = port.getsockname()
 
     def connect(rank):

@@ -50,14 +50,15 @@ def resolve(target, speculative, *, options=None, workers=1, **arguments):
         ({"engine": "cuda"}, "cuda"),
         ({"engine": "torch"}, "torch"),
         ({"dtype": "fp32"}, "torch"),
-        ({"ranks": 2}, "torch"),
+        ({"ranks": 2}, "cuda"),
+        ({"ranks": 2, "dtype": "fp32"}, "torch"),
         ({"role": None}, "torch"),
         ({"role": "draft model"}, "torch"),
         ({"role": "draft model", "engine": "cuda"}, "torch"),
         ({"device": "cpu"}, "torch"),
     ],
 )
-def test_the_engine_takes_a_dense_target_on_one_gpu(gpu, tiny_pair, changes, name):
+def test_the_engine_takes_a_dense_target_on_gpus(gpu, tiny_pair, changes, name):
     engine = choose(tiny_pair.target, **changes)
     assert (engine.name, engine.choice_reason) == (name, "")
     assert engine.prefill_chunk_tokens() == (4096 if name == "cuda" else 256)
@@ -66,7 +67,7 @@ def test_the_engine_takes_a_dense_target_on_one_gpu(gpu, tiny_pair, changes, nam
 
 @pytest.mark.parametrize(
     ("changes", "message"),
-    [({"device": "cpu"}, "give --device cuda"), ({"dtype": "fp32"}, "bf16 only"), ({"ranks": 2}, "one rank only")],
+    [({"device": "cpu"}, "give --device cuda"), ({"dtype": "fp32"}, "bf16 only")],
 )
 def test_the_named_engine_refuses_other_options(tiny_pair, changes, message):
     with pytest.raises(ModelConfigError, match=message):

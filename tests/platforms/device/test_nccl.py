@@ -1,43 +1,22 @@
-"""What the group does for NCCL, with gloo in its place."""
+"""What the group does for NCCL, on its mock."""
 
-import os
-import threading
 from unittest.mock import patch
 
 import pytest
 import torch
 
 from dspark.errors import GroupBrokenError
-from dspark.parallel import torch_backend
 from tests.dspark.parallel.threads import groups_of, on_all
 
 pytestmark = pytest.mark.system
 
 
-@pytest.fixture
-def nccl(gpu, monkeypatch):
-    """Notes the variable as each process group is made, and each abort."""
-
-    class Nccl:
-        Options, handling, aborted = object, [], threading.Event()
-
-        def __init__(self, store, rank, size, options):
-            self.handling.append(os.environ["TORCH_NCCL_ASYNC_ERROR_HANDLING"])
-            self._gloo = torch.distributed.ProcessGroupGloo(store, rank, size, torch_backend._CONNECT)
-
-        def __getattr__(self, name):
-            return self.aborted.set if name == "abort" else getattr(self._gloo, name)
-
-    monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
+def test_the_group_and_not_nccls_watchdog_ends_a_collective_that_hangs(gpu, monkeypatch):
     monkeypatch.setenv("TORCH_NCCL_ASYNC_ERROR_HANDLING", "1")  # as torchrun sets it
-    monkeypatch.setattr(torch.distributed, "ProcessGroupNCCL", Nccl, raising=False)
-    return Nccl
-
-
-def test_the_group_and_not_nccls_watchdog_ends_a_collective_that_hangs(nccl):
     with groups_of(2, "nccl", device="cuda") as groups:
-        assert nccl.handling == ["0", "0"]
         leader = groups[0]
+        nccl = leader._torch._group
+        assert nccl.async_error_handling == "0"
         with leader.together("a plan"):
             sums = on_all(groups, lambda group: group.sum_tensor(torch.ones(2, device="cuda")))
         assert [total.tolist() for total in sums] == [[2, 2]] * 2

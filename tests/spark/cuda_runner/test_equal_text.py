@@ -1,13 +1,18 @@
 """On the kernels, drafts, batches, cache hits and preemption change no text and no logprob."""
 
 import math
+import threading
 
 import pytest
 import torch
 
+from dspark.process.hardware import nvidia
 from dspark.random_models.tiny_pair import write_drafter, write_target, write_target_with_mtp_head
 from dspark.startup.speculative import PromptLookupSettings
+from tests.dspark.app.launcher.conftest import user as user
+from tests.dspark.app.launcher.gpu_pools import check_texts_through_worker_faults, plug_in_mock
 from tests.dspark.parallel.hard_requests import DRY, ODD_THEN_EVEN, PENALTIES
+from tests.spark.cuda_runner.rank_rigs import rank_rig
 from tests.spark.cuda_runner.rigs import ask_all, cuda_rig, logprobs_of
 from tests.support.kernel_gpu import IS_INTERPRETED
 
@@ -93,3 +98,31 @@ def test_preemption_and_adaptive_depths_change_no_text(kernel_gpu, pair):
     rig.finish(*readers, limit=5000)
     assert texts_of(readers) == texts_of(wanted)
     assert rig.total("num_preemptions_total") > 0
+
+
+@pytest.mark.expensive
+def test_drafts_change_no_text_of_two_ranks(kernel_gpu, pair, monkeypatch):
+    """NCCL refuses two ranks on one card. So on a real GPU they share memory instead, and have no graphs."""
+    from triton.runtime.interpreter import GridExecutor
+
+    from dspark.models.engines.on_cuda.triton_operators import TritonOperators
+
+    def interpret_alone(*arguments, interpret=GridExecutor.__call__, **options):
+        with interpreter_lock:  # the interpreter keeps its program's number in a global
+            return interpret(*arguments, **options)
+
+    interpreter_lock = threading.Lock()
+    monkeypatch.setattr(GridExecutor, "__call__", interpret_alone)
+    ranks = {"backend": "nccl" if IS_INTERPRETED else "shm", "operators": TritonOperators(torch.device("cuda"))}
+    with rank_rig(*pair, ranks=ranks, max_context=500, slots=8) as rig:
+        wanted = answer_alone(rig, speculate=False, cache_salt="alone")
+        found = ask_all(rig, REQUESTS, TOKENS)
+    assert texts_of(found) == texts_of(wanted)
+    assert sum(reader.last.stats.accepted for reader in found) > 0
+
+
+@pytest.mark.expensive
+def test_workers_on_the_same_card_that_are_killed_frozen_and_replaced_change_no_text(user, tmp_path, monkeypatch):
+    fields = plug_in_mock(tmp_path, monkeypatch) if IS_INTERPRETED else {}
+    monkeypatch.setenv(nvidia.VISIBLE, nvidia.visible()[0])
+    check_texts_through_worker_faults(user, ranks=1, **fields)

@@ -8,7 +8,7 @@ A model's `ends` are its embedding and its LM head.
 from collections import Counter
 from collections.abc import Mapping
 from copy import replace
-from typing import NamedTuple, cast
+from typing import NamedTuple
 
 from msgspec import Struct
 
@@ -20,7 +20,7 @@ from dspark.models.config import DecoderConfig
 from dspark.models.engines.engine import PACKED, ModelEngine
 from dspark.models.engines.layer_ranges import ModelCosts, check_stages, find_layer
 from dspark.models.engines.packed.engine import PackedEngine
-from dspark.models.engines.shares import NetworkRanks, RankShare, check_ranks, compact_bytes_per_token
+from dspark.models.engines.shares import RankShare, check_ranks, compact_bytes_per_token
 from dspark.models.files.stored_tensor import StoredTensor, stored_bytes
 from dspark.startup.settings import ComputeMode
 from dspark.startup.stage_caches import CacheSizes
@@ -158,21 +158,15 @@ def _add_file_bytes(costs: ModelCosts, config: DecoderConfig, stored_tensors: Ma
     return ModelCosts(layers, costs.ends._replace(file_bytes=file_bytes[None]))
 
 
-class _RanksStub(NamedTuple):
-    """A stand-in for `NetworkRanks`, with only the fields that a `RankShare` needs in order to divide the heads."""
-
-    rank: int
-    size: int = 2
-
-
 def _list_kv_shares(
     config: DecoderConfig, stored_tensors: Mapping[str, StoredTensor]
 ) -> dict[int, tuple[float, float]]:
     try:
-        host_share = RankShare.of(config, cast(NetworkRanks, _RanksStub(0)), compact=True).aligned_to(stored_tensors)
+        host_share, guest_share = (
+            RankShare.for_planning(config, rank, size=2, compact=True).aligned_to(stored_tensors) for rank in range(2)
+        )
     except UserError:  # the target cannot have ranks
         return {}
-    guest_share = replace(host_share, ranks=cast(NetworkRanks, _RanksStub(1)))
 
     def find_kv_share(share: RankShare, guest_parts: int) -> float:
         return len(replace(share, weights=(SHARE_PARTS - guest_parts, guest_parts)).kv_heads) / config.kv_heads

@@ -1,10 +1,11 @@
-"""The engine `cuda`, which computes a model on one NVIDIA GPU, with Triton kernels and a paged KV cache.
+"""The engine `cuda`, which computes a model on NVIDIA GPUs, with Triton kernels and a paged KV cache.
 
 It leaves every other model and GPU to the engine `torch`. Importing this module does not import torch, so a process can
 plan memory without it.
 """
 
 import logging
+from collections.abc import Mapping
 from copy import replace
 from functools import cached_property
 from typing import TYPE_CHECKING, Any
@@ -22,6 +23,7 @@ from dspark.models.engines.on_cuda.sizes import (
 from dspark.models.engines.on_torch.engine import TorchEngine
 from dspark.models.engines.on_torch.kept_formats import count_weight_bytes
 from dspark.models.engines.shares import RankShare
+from dspark.models.files.stored_tensor import StoredTensor
 from dspark.models.files.target_source import TargetSource
 from dspark.models.segments import Target
 from dspark.process.installation import packages
@@ -42,8 +44,6 @@ _MAX_PINNED_SHARE = 0.5
 
 class CudaEngine(TorchEngine):
     """The engine `cuda`. It reads the same files as the engine `torch`, but keeps FP8 and FP4 weights quantised."""
-
-    supports_tensor_parallel = False
 
     def __init__(self, source: TargetSource, options: ModelEngineOptions) -> None:
         super().__init__(source, options)
@@ -83,6 +83,24 @@ class CudaEngine(TorchEngine):
             pinned_bytes=self._pinned_bytes,
         )
 
+    def rank_footprint(self, rank: int) -> Footprint:
+        """Return what one rank needs of its own GPU, where `footprint` counts all ranks together."""
+        footprint = self.footprint()
+        if self.options.ranks == 1:
+            return footprint
+        stored = dict(self.source.stored_with_fp8())
+        share = _align(RankShare.for_planning(self.source.config, rank, self.options.ranks, whole_head=True), stored)
+        config = share.sizes(self.source.config)
+        description = describe_paged_decoder(config, choose_window(config))
+        own_tensors = {name: share.stored(name, tensor) for name, tensor in stored.items()}
+        return replace(
+            footprint,
+            weight_bytes=count_weight_bytes(config, own_tensors, self._element_bytes, keeps_all=True),
+            position_bytes=description.position_bytes,
+            slot_bytes=description.slot_bytes + count_replay_bytes(config),
+            activation_bytes=count_activation_bytes(config),
+        )
+
     @cached_property
     def _pinned_bytes(self) -> int:
         """The RAM for the n-gram table, or 0 if that stays on disk. Its place changes no bit of the results."""
@@ -90,7 +108,10 @@ class CudaEngine(TorchEngine):
             return 0
         table = self.source.ngram_table()
         assert table is not None
-        free_bytes = host_memory.free_bytes() - (self.weight_bytes() if _shares_ram(self.options) else 0)
+        if _shares_ram(self.options):  # such a host has one rank
+            free_bytes = host_memory.free_bytes() - self.weight_bytes() / self.options.ranks
+        else:  # each rank pins a copy
+            free_bytes = host_memory.free_bytes() / self.options.ranks
         return table.loaded_bytes if table.loaded_bytes <= _MAX_PINNED_SHARE * free_bytes else 0
 
     def _load(self, positions: int | None, share: RankShare | None) -> Target:
@@ -98,7 +119,11 @@ class CudaEngine(TorchEngine):
 
         options = self.options
         pinned_bytes = self._pinned_bytes  # before the weights take their memory
-        target = PagedTarget.load(self.source, device=options.device, max_positions=positions, threads=options.threads)
+        if share is not None:
+            share = _align(share, dict(self.source.stored_with_fp8()))
+        target = PagedTarget.load(
+            self.source, device=options.device, max_positions=positions, threads=options.threads, share=share
+        )
         self.kernels = target.kernels  # known only now, since kernels that fail their self-check are replaced
         if look_up := target.decoder.ngram_lookup:
             if pinned_bytes:
@@ -106,6 +131,11 @@ class CudaEngine(TorchEngine):
             else:
                 logger.warning("the n-gram table would take over half of the free RAM, so each step reads it from disk")
         return target
+
+
+def _align(share: RankShare, stored: Mapping[str, StoredTensor]) -> RankShare:
+    """Return the nearest share that cuts no block of quantised weights, which would have to be expanded."""
+    return replace(share, compact=True).aligned_to(stored)
 
 
 def _pin_table(look_up: NgramLookup, size_bytes: int, *, uses_kernels: bool) -> None:

@@ -13,6 +13,7 @@ import torch
 from torch import Tensor
 from torch.nn import functional as F
 
+from dspark.models.engines.on_cuda.gpu_ranks import route_alike
 from dspark.models.engines.on_cuda.paged_batch import PagedTokens
 from dspark.models.engines.on_cuda.paged_cache import PagedKVCache
 from dspark.models.engines.on_cuda.sizes import PAGE_TOKENS
@@ -44,7 +45,7 @@ class PagedOperators(Operators):
     def routed_experts(
         self, weights: ExpertWeights, dtype: torch.dtype, ranks: NetworkRanks | None
     ) -> Callable[[Tensor, Tensor], Tensor]:
-        return RoutedExperts(weights, partial(_sum_experts, weights))
+        return route_alike(RoutedExperts(weights, partial(_sum_experts, weights)), ranks)
 
     def attend_to_pages(self, queries: Tensor, attention: PagedAttention, layer: int, sinks: Tensor | None) -> Tensor:
         """Map `queries` [tokens, heads, head_dim] to [tokens, heads * head_dim], which is zero for any padding."""

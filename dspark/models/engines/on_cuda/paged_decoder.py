@@ -1,11 +1,13 @@
 """A decoder whose passes use the paged KV cache. Targets and draft models are both such decoders."""
 
 from collections.abc import Sequence
+from typing import cast
 
 import torch
 from torch import Tensor
 
 from dspark.models.engines.on_cuda.attention_plan import HeadSizes
+from dspark.models.engines.on_cuda.gpu_ranks import GpuRanks
 from dspark.models.engines.on_cuda.index_pages import IndexPages, list_index_shapes
 from dspark.models.engines.on_cuda.paged_attention import LayerPages, PagedAttention, PagedOperators, causal_keys
 from dspark.models.engines.on_cuda.paged_batch import PagedBatch, PagedTokens, SegmentArrays
@@ -34,6 +36,8 @@ class PagedDecoder:
         self.network = network
         self.operators = operators
         self.window = window
+        self.ranks = cast(GpuRanks, network.share.ranks) if network.share else None
+        """The tensor-parallel group, if `network` is one rank's share."""
         self._is_drafter = is_drafter
         layers_by_kind: dict[HeadSizes, list[int]] = {}
         for index in range(config.layers):

@@ -5,17 +5,21 @@ The prefix cache uses this interface, and so does any caller that wants a pass's
 """
 
 from collections.abc import Sequence
+from copy import replace
+from typing import cast
 
 import numpy as np
 import torch
 
 from dspark.models.engines.on_cuda import trial
+from dspark.models.engines.on_cuda.gpu_ranks import DeviceGroup, GpuRanks
 from dspark.models.engines.on_cuda.paged_attention import PagedOperators
 from dspark.models.engines.on_cuda.paged_cache import KvShape, PagedKVCache
 from dspark.models.engines.on_cuda.paged_decoder import PagedDecoder
 from dspark.models.engines.on_cuda.sizes import choose_window, describe_paged_decoder
 from dspark.models.engines.on_torch.device_logits import PassDownload
 from dspark.models.engines.on_torch.loading import load_target
+from dspark.models.engines.shares import RankShare
 from dspark.models.files.target_source import TargetSource
 from dspark.models.saved import Saved
 from dspark.models.segments import ForwardResult, Segment
@@ -43,14 +47,21 @@ class PagedTarget:
         threads: int | None = None,
         dtype: torch.dtype = torch.bfloat16,
         operators: PagedOperators | None = None,
+        share: RankShare | None = None,
     ) -> PagedTarget:
-        """Load a decoder. By default it runs on the kernels, if those pass their trial on this GPU."""
+        """Load a decoder, or a rank's `share`. By default it runs on the kernels, if those pass their trial here."""
         if threads is not None:
             torch.set_num_threads(threads)
-        operators = operators or trial.choose_operators(torch.device(device), source)
-        network = load_target(source, device=device, dtype=dtype, max_positions=max_positions, operators=operators)
+        operators = operators or trial.choose_operators(torch.device(device), source, share)
+        if share is not None:
+            share = replace(share, ranks=GpuRanks(cast(DeviceGroup, share.ranks)))
+        network = load_target(
+            source, device=device, dtype=dtype, max_positions=max_positions, share=share, operators=operators
+        )
         decoder = PagedDecoder(network, operators, window=choose_window(network.config, max_positions))
         trial.compile_kernels(decoder)
+        if decoder.ranks is not None:
+            decoder.ranks.connect(operators.name if operators.uses_kernels else None, can_capture=operators.can_capture)
         return cls(decoder)
 
     def new_cache(

@@ -28,6 +28,7 @@ from dspark.models.engines.on_torch.matrix import Matrix
 from dspark.models.engines.on_torch.routed_experts import ExpertProjection, ExpertWeights
 from dspark.models.engines.on_torch.sparse_attention import mark_visible
 from dspark.models.engines.on_torch.triton_trial import RELATIVE_TOLERANCE, describe_triton_error
+from dspark.models.engines.shares import RankShare
 from dspark.models.files.ngram_table import NgramHash, NgramTable
 from dspark.models.files.stored_tensor import from_floats
 from dspark.models.files.target_source import TargetSource
@@ -59,11 +60,12 @@ _COMPILED_TOKEN_COUNTS = (16, 32, 64, 128, 256, 512, 1024, 2048, 4096)
 _PROGRESS_INTERVAL_S = 2.0
 
 
-def choose_operators(device: torch.device, source: TargetSource) -> PagedOperators:
-    """Return the kernels if they pass their trial for this model. Otherwise warn, and return the reference."""
+def choose_operators(device: torch.device, source: TargetSource, share: RankShare | None = None) -> PagedOperators:
+    """Return the kernels if they pass their trial for this model or `share`. Else warn, and return the reference."""
     logger.info("checking the GPU's kernels, which a first start has to compile")
     formats = {choose_format(name, stored, keeps_all=True) for name, stored in source.stored_with_fp8()}
-    if fault := find_kernel_fault(device, source.config, formats):
+    config = share.sizes(source.config) if share else source.config
+    if fault := find_kernel_fault(device, config, formats):
         logger.warning(
             "the model runs on plain torch, which is slower, and where drafts and other requests can "
             "change a text by rounding, because %s",

@@ -7,6 +7,7 @@ import torch
 import triton
 from torch import Tensor
 
+from dspark.models.engines.on_cuda.gpu_ranks import route_alike
 from dspark.models.engines.on_cuda.kernels import attention as attention_kernels
 from dspark.models.engines.on_cuda.kernels import delta_net, experts, matmul, rotation
 from dspark.models.engines.on_cuda.kernels.norm import rms_norm
@@ -84,7 +85,11 @@ class TritonOperators(PagedOperators):
     def routed_experts(
         self, weights: ExpertWeights, dtype: torch.dtype, ranks: NetworkRanks | None
     ) -> Callable[[Tensor, Tensor], Tensor]:
-        return lambda x, scores: experts.run_experts(x, scores, weights, experts.choose_tile_rows(weights, len(x)))
+        def run_experts(x: Tensor, scores: Tensor) -> Tensor:
+            outputs: Tensor = experts.run_experts(x, scores, weights, experts.choose_tile_rows(weights, len(x)))
+            return outputs
+
+        return route_alike(run_experts, ranks)
 
     def delta_mixer(self, weights: DeltaWeights) -> DeltaMixer:
         return TritonDeltaMixer(weights)

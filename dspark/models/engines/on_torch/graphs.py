@@ -1,12 +1,12 @@
 """Captures and replays CUDA graphs, so that a step takes one kernel launch instead of hundreds."""
 
 from collections.abc import Callable, Hashable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from typing import Literal
 
 import torch
 
-Mode = Literal["eager", "capture", "replay"]
+Mode = Literal["eager", "capture", "replay", "lockstep"]
 
 
 class StepGraphs:
@@ -39,13 +39,14 @@ class StepGraphs:
     def run_or_capture(self, key: Hashable, step: Callable[[], None]) -> None:
         """Replay this key's graph. If it has none, call `step`, and then capture it for the next time.
 
-        Without VRAM for the graph, the step stays uncaptured, and the next call tries again.
+        Without VRAM for the graph, the step stays uncaptured, and the next call tries again. In the mode "lockstep"
+        that raises instead, because other ranks have captured the step, and all must launch a collective alike.
         """
         if (graph := self._graphs.get(key)) is not None:
             graph.replay()
             return
         step()
-        with suppress(torch.OutOfMemoryError):
+        with nullcontext() if self._mode == "lockstep" else suppress(torch.OutOfMemoryError):
             self._capture(key, step)
 
     @contextmanager
