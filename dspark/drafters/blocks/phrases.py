@@ -23,7 +23,7 @@ import safetensors.numpy
 from numpy.typing import NDArray
 
 from dspark import native
-from dspark.models.config import ModelConfigError
+from dspark.models.config import DamagedFileError
 from dspark.models.files import safetensors_file
 from dspark.models.files.weight_files import PHRASES
 from dspark.models.segments import Logits
@@ -96,7 +96,7 @@ def read(directory: Path, vocab_size: int) -> Phrases | None:
         phrases = Phrases(**_parse_arrays(_decompress(file)))
         _check(phrases, vocab_size)
     except (OSError, ValueError, lzma.LZMAError) as error:
-        raise ModelConfigError(f"{file} cannot be read ({error}): copy it again, or delete it to do without") from None
+        raise DamagedFileError(file, f"cannot be read ({error})", "copy it again, or delete it to do without") from None
     return phrases
 
 
