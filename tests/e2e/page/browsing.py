@@ -27,8 +27,13 @@ STORED = """async (name) => {
 }"""
 
 
+def find_chromium():
+    """Return Chromium's program, or None. The headless shell is cheaper, as it builds no window for each profile."""
+    return shutil.which("chromium-headless-shell") or shutil.which("chromium")
+
+
 def launch_chromium(driver):
-    return driver.chromium.launch(executable_path=shutil.which("chromium"), args=OFFLINE)
+    return driver.chromium.launch(executable_path=find_chromium(), args=OFFLINE)
 
 
 def open_tab(context, url):

@@ -1,16 +1,14 @@
-"""The page in headless Chromium, which needs `chromium` on PATH and the extra `browser`."""
-
-import shutil
+"""The page in headless Chromium, which needs `chromium-headless-shell` or `chromium`, and the extra `browser`."""
 
 import pytest
 
 from tests.e2e.operating.conftest import deployment  # noqa: F401
-from tests.e2e.page.browsing import TIMEOUT_MS, launch_chromium, open_tab
+from tests.e2e.page.browsing import TIMEOUT_MS, find_chromium, launch_chromium, open_tab
 
 
 @pytest.fixture(scope="module")
 def browser():
-    if not shutil.which("chromium"):
+    if not find_chromium():
         pytest.skip("no chromium here")
     with pytest.importorskip("playwright.sync_api").sync_playwright() as driver:
         yield launch_chromium(driver)
