@@ -1,7 +1,7 @@
 """The jobs, with the most important first. Neighbours with the same model and capacity share servers.
 
 A job with several peers lets them race in its first repetitions. `../RESULTS.md` says which settings have lost before.
-All jobs take about 35 minutes on two cores with AVX2.
+All jobs take about 40 minutes on two cores with AVX2.
 """
 
 from collections.abc import Sequence

@@ -53,7 +53,6 @@ NOT_RUN = {
     r"python -m tests\.dspark\.soak": "it takes hours; `make soak-stages` runs it",
     r"dspark bench plan": "it takes minutes; tests/dspark/app/launcher/test_plan.py has a short run",
     r"dspark bench report": "it takes minutes; tests/dspark/bench/test_machine_report.py has a short run",
-    r"dspark bench jobs docs": "it needs the peers and 40 minutes; tests/benchmarks/test_jobs.py runs it with mocks",
     r"dspark bench ranks": "it takes minutes; tests/benchmarks/test_ranks.py has a short run",
     r"python -m tests.lab.model_check": "it takes minutes; tests/lab/test_model_check.py runs its checks",
     r"python -m tests.lab.damaged_files.campaign": "it takes minutes; test_readers.py there has a short run",
