@@ -32,7 +32,6 @@ from dspark.models.engines.packed.weights import best_instructions, packed_bytes
 from dspark.models.engines.shares import RankShare, divides_into_whole_blocks
 from dspark.models.files.stored_tensor import StoredTensor
 from dspark.models.files.target_source import TargetSource
-from dspark.models.files.weight_files import gguf_files
 from dspark.native import step_library
 
 _KV_FORMATS_BY_BYTES = {1: "int8", 2: "f16", 4: "fp32"}
@@ -57,6 +56,12 @@ def _fit_rings_to_images(config: DecoderConfig, options: ModelEngineOptions) -> 
 
 def _count_packed_bytes(tensor: StoredTensor) -> int:
     return packed_bytes(packed_kind(tensor), tensor.shape)
+
+
+def _describe_kv_transforms(config: DecoderConfig) -> str:
+    """Return the part of the layout that says that some KV heads have a transform."""
+    key_biases = f", key biases {arithmetic.KEY_BIAS_VERSION}" if config.qkv_bias else ""
+    return f", KV transforms {arithmetic.KV_TRANSFORM_VERSION}{key_biases}"
 
 
 class PackedEngine(DecoderEngine):
@@ -167,7 +172,7 @@ class PackedEngine(DecoderEngine):
         """
         all_layouts = [*layouts, last.description.layout]
         # The whole target has KV transforms if any of its layers has.
-        if len({layout.replace(self._describe_kv_transforms(), "") for layout in all_layouts}) > 1:
+        if len({layout.replace(_describe_kv_transforms(self.source.config), "") for layout in all_layouts}) > 1:
             return None
         return SavedLayers(self._config, cut, max(all_layouts, key=len), self._kv_bytes, last.whole.window)
 
@@ -218,25 +223,15 @@ class PackedEngine(DecoderEngine):
         if entry is None or share is not None:
             model = PackedTarget(self._config, tensors, share=share, memory=memory, **arguments)
         else:
-            key = self._make_cache_key(tensors)
+            make_key = partial(weight_cache.make_key, self.source, tensors, self._config, self.dtype, self.kernels)
+            key = make_key()
             mapped = entry.take(key)
             model = PackedTarget(self._config, tensors, memory=mapped or memory, **arguments)
-            if mapped is None and key == self._make_cache_key(tensors):  # else the files have changed meanwhile
+            if mapped is None and key == make_key():  # else the files have changed meanwhile
                 self._store_weights = partial(entry.store, key, model.panels.packed_data, model.panels.layouts)
         # A rank does not tune its threads, because its passes also wait for the other ranks.
         self._configure(model, tensors, tunes_threads=share is None)
         return model
-
-    def _make_cache_key(self, tensors: Mapping[str, StoredTensor]) -> str:
-        """Return a digest of all that the packed bytes depend on. Any write to the model's files changes it."""
-        formats = [(name, tensor.kind, tensor.packed_kind, tensor.shape) for name, tensor in tensors.items()]
-        path = self.source.path
-        if path.is_dir():
-            files = [*path.glob("*.json"), *path.glob("*.safetensors")]
-        else:
-            files = [path.with_name(name) for name in gguf_files(path.name)]
-        digest = self.source.weights_digest()
-        return weight_cache.make_key(files, digest, formats, self._config, self.dtype, self.kernels)
 
     def _list_arguments(self, positions: int | None, has_ngrams: bool) -> dict[str, Any]:
         """Return the keyword arguments that a whole target, a rank's share and a pipeline stage have in common."""
@@ -260,9 +255,4 @@ class PackedEngine(DecoderEngine):
         if any(tensor.is_rounded_to_16_bits for tensor in tensors.values()):
             self.layout += ", FP8 in 16 bits"  # dspark 0.8.0 stored its prefixes from such weights in fp32
         if model.has_kv_transforms:  # this depends on the weights, and so is not known earlier
-            self.layout += self._describe_kv_transforms()
-
-    def _describe_kv_transforms(self) -> str:
-        """Return the part of the layout that says that some KV heads have a transform."""
-        key_biases = f", key biases {arithmetic.KEY_BIAS_VERSION}" if self.source.config.qkv_bias else ""
-        return f", KV transforms {arithmetic.KV_TRANSFORM_VERSION}{key_biases}"
+            self.layout += _describe_kv_transforms(self.source.config)

@@ -21,7 +21,7 @@ import re
 import shutil
 import threading
 import time
-from collections.abc import Buffer, Iterable
+from collections.abc import Buffer, Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import BinaryIO
@@ -34,6 +34,9 @@ from msgspec import Struct
 from dspark import __version__, models, system
 from dspark.errors import UserError
 from dspark.models.files.file_cache import FileVersion
+from dspark.models.files.stored_tensor import StoredTensor
+from dspark.models.files.target_source import TargetSource
+from dspark.models.files.weight_files import gguf_files
 from dspark.native.loader import FOLDER as NATIVE_FOLDER
 from dspark.process.files import derived_cache
 from dspark.process.files.shared_files import put, put_bytes
@@ -91,14 +94,24 @@ def read_budget_bytes() -> int:
     raise UserError(f"{BUDGET_VARIABLE}={text} is no size", remedy="give a number of GiB, or 0 to store no weights")
 
 
-def make_key(files: Iterable[Path], *dependencies: object) -> str:
-    """Return a digest of the versions of `files`, of the code that packs weights, and of the `dependencies`' `repr`."""
-    code_files = [*Path(models.__file__).parent.rglob("*.py"), *NATIVE_FOLDER.glob("_step*")]
+def make_key(source: TargetSource, tensors: Mapping[str, StoredTensor], *settings: object) -> str:
+    """Return a digest of all that the packed bytes of these tensors depend on, including the `repr` of the `settings`.
+
+    Any write to the model's files changes it, and so does one to the code that reads and packs weights.
+    """
+    path = source.path
+    if path.is_dir():
+        files = [*path.glob("*.json"), *path.glob("*.safetensors")]
+    else:
+        files = [path.with_name(name) for name in gguf_files(path.name)]
+    files += [*Path(models.__file__).parent.rglob("*.py"), *NATIVE_FOLDER.glob("_step*")]
     versions = []
-    for file in sorted([*files, *code_files]):
+    for file in sorted(files):
         with suppress(OSError):  # a server outlives the deletion of its files
             versions.append(FileVersion.of(file))
-    return xxhash.xxh3_128_hexdigest(repr((__version__, versions, dependencies)).encode())
+    formats = [(name, tensor.kind, tensor.packed_kind, tensor.shape) for name, tensor in tensors.items()]
+    dependencies = (__version__, versions, source.weights_digest(), formats, settings)
+    return xxhash.xxh3_128_hexdigest(repr(dependencies).encode())
 
 
 class WeightCacheEntry:

@@ -6,8 +6,7 @@ A *text* is the prompt and the answer of one request, and a *slot* is one reques
 The tier's capacity also covers the recurrent *states* of a hybrid model, the logprobs of prompts (*scores*), and the
 offloaded texts' *taps* (hidden states that a drafter reads). Only the target can interpret a buffer's content.
 
-A text is stored in *pieces* of a few hundred tokens. Texts with a common prefix share its whole pieces, so a system
-prompt or a chat's history is copied and counted once. A piece is freed with the last text that holds it.
+A prefix that several texts have in common is copied and counted once (`shared_pieces`).
 
 Invariants:
 
@@ -23,14 +22,15 @@ Of a text that is larger than the whole tier, only the beginning is offloaded.
 
 import math
 from bisect import bisect_right
-from collections.abc import Collection, Iterable
-from typing import Any, NamedTuple, cast
+from collections.abc import Iterable
+from typing import Any, cast
 
 from dspark.models.segments import SavingTarget, Target
 from dspark.sampling.logprobs import TokenLogprob
 from dspark_spark.drafting.tap_store import BLOCK
 from dspark_spark.engine.cache.index import CachedState, CachedText, PrefixIndex, round_down, round_up
 from dspark_spark.engine.cache.score_cache import ScoreCache
+from dspark_spark.engine.cache.shared_pieces import SharedPrefix, count_repeated_pieces, find_shared_prefix
 from dspark_spark.engine.cache.transfers import HostBuffer, TransferQueue
 
 MAX_OFFLOADED_TEXTS = 256
@@ -44,13 +44,6 @@ SCORES_DIVISOR = 8
 """The logprobs of prompts take at most one part in this many of the tier. They are useless without KV entries."""
 
 type Evictable = CachedText | CachedState | ScoreCache
-
-
-class _SharedPrefix(NamedTuple):
-    """The leading tokens of a text that need no copy, because `buffer` has their pieces."""
-
-    buffer: HostBuffer
-    length: int = 0
 
 
 class RamTier:
@@ -132,7 +125,8 @@ class RamTier:
             buffer = entry.buffer if isinstance(entry, CachedState) else self.buffers[entry]
             if buffer:
                 staying_buffers.add(buffer)
-        staying_bytes += self._count_bytes(staying_buffers)
+        staying_bytes += sum(buffer.size_bytes for buffer in staying_buffers)
+        staying_bytes -= self._count_repeated_bytes(staying_buffers)
         return staying_bytes + size_bytes <= self.capacity_bytes
 
     def reserve_state(self, position: int) -> HostBuffer:
@@ -208,7 +202,7 @@ class RamTier:
         budget_bytes = self.capacity_bytes - sum(buffer.size_bytes for buffer in in_transit)
         if pinned is not None:
             budget_bytes -= self.buffers[pinned].size_bytes
-            budget_bytes += self.count_text_bytes(self._find_shared_prefix(text, [pinned]).length)
+            budget_bytes += self.count_text_bytes(self._find_shared_prefix(text, {pinned: self.buffers[pinned]}).length)
         if text.states and text.states[text.last_state_position].buffer not in in_transit:
             budget_bytes -= self._model.description.state_bytes(text.last_state_position)
         lengths = range(self._hit_alignment, text.cached_tokens + 1, self._hit_alignment)
@@ -232,7 +226,7 @@ class RamTier:
         if round_down(length, BLOCK) < text.cached_tokens:
             self._index.truncate(text, round_down(length, BLOCK))
         buffer = HostBuffer(self.count_text_bytes(length))
-        self._share_pieces(self._find_shared_prefix(text, self.buffers), buffer)
+        self._find_shared_prefix(text, self.buffers).share_with(buffer)
         self.buffers[text] = buffer
         self._repeated_bytes = None
         text.tail_end = 0
@@ -246,46 +240,11 @@ class RamTier:
         must_wait = self.used_bytes + evicted_bytes > self.capacity_bytes
         self._transfers.add_kv(slot, buffer, length, evicted_by_transfer if must_wait else ())
 
-    def _find_shared_prefix(self, text: CachedText, candidates: Iterable[CachedText]) -> _SharedPrefix:
-        """Return the longest prefix of the text, in whole pieces, that one of these offloaded texts has in RAM now.
-
-        The text's last token is left out, so that its transfer has a piece to copy.
-        """
-        piece_tokens = self._transfers.piece_tokens
-        max_tokens = self._index.longest_hit(text) - 1
-        longest = _SharedPrefix(HostBuffer())
-        for candidate in candidates:
-            buffer = self.buffers[candidate]
-            length = round_down(min(text.match(candidate), candidate.cached_tokens, max_tokens), piece_tokens)
-            if length <= longest.length or buffer.is_handed_over:  # this target may yet refuse an earlier one's pieces
-                continue
-            missing_starts = (start for start in range(0, length, piece_tokens) if start not in buffer.pieces)
-            length = next(missing_starts, length)
-            if length > longest.length:
-                longest = _SharedPrefix(buffer, length)
-        return longest
-
-    def _share_pieces(self, prefix: _SharedPrefix, new_buffer: HostBuffer) -> None:
-        for start in range(0, prefix.length, self._transfers.piece_tokens):
-            new_buffer.pieces[start] = prefix.buffer.pieces[start]
-        new_buffer.shared_tokens = prefix.length
-        prefix.buffer.shared_tokens = max(prefix.buffer.shared_tokens, prefix.length)
-
-    def _count_bytes(self, buffers: Collection[HostBuffer]) -> int:
-        """Count the memory that these buffers take together."""
-        return sum(buffer.size_bytes for buffer in buffers) - self._count_repeated_bytes(buffers)
+    def _find_shared_prefix(self, text: CachedText, buffers: dict[CachedText, HostBuffer]) -> SharedPrefix:
+        return find_shared_prefix(text, self._index.longest_hit(text), buffers, self._transfers.piece_tokens)
 
     def _count_repeated_bytes(self, buffers: Iterable[HostBuffer]) -> int:
-        """Count by how much the sum of the buffers' sizes exceeds their memory, because they share pieces."""
-        piece_tokens = self._transfers.piece_tokens
-        references = [
-            (start, id(piece))
-            for buffer in buffers
-            if buffer.shared_tokens
-            for start, piece in buffer.pieces.items()
-            if start < buffer.shared_tokens
-        ]
-        return self.count_text_bytes(piece_tokens * (len(references) - len(set(references))))
+        return self.count_text_bytes(self._transfers.piece_tokens * count_repeated_pieces(buffers))
 
     def _evict_until_fits(self, text: CachedText, pinned: CachedText | None) -> bool:
         """Evict cheaper entries until the text fits. Return whether it does."""
