@@ -59,7 +59,7 @@ def tabulate_other_build(results: Results) -> tables.Rows:
 
 def tabulate_second_machine(results: Results) -> tables.Rows:
     """Return two machines beside one."""
-    head = ["the second machine is", "job", "model", "two machines", "one", "speedup", "peak MiB: first of two, one"]
+    head = ["the second machine is", "job", "model", "two machines", "one", "speedup", "MiB: first of two, one"]
     rows = [
         [
             job.layout.title,

@@ -1,7 +1,7 @@
 """The layouts that use a second machine, each beside a server on one machine.
 
 Each "machine" is half of this computer's cores, so the two share its memory bus. They are network namespaces, which
-need Linux, root and iproute2. A server's peak memory is that of its first machine.
+need Linux, root and iproute2. A server's memory is what its first machine holds after a request.
 """
 
 import secrets

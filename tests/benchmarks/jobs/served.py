@@ -59,6 +59,8 @@ class ServedWorkload(ABC):
             with testbed.runner.record_other_cpu_use(server):
                 sample = self.send(server, bodies)
             server.wait_until_idle()  # its idle-time work would slow down the next arm
+            if job.layout:  # the peak is from before the split, when the first machine had the whole model
+                return replace(sample, peak_mib=sum(server_memory.resident_mib(server)))
             return sample
 
         arms = [Arm(name, partial(warm_up, server), partial(measure, server, {})) for name, server in servers.items()]
