@@ -91,7 +91,7 @@ $(VENV)/.browser: pyproject.toml | $(READY)
 	@touch $@
 
 # The chat page in Chromium, which gets no network but loopback. Needs Linux, and `chromium-headless-shell` or `chromium`.
-test-page: JOBS ?= 2
+test-page: JOBS ?= 3
 test-page: $(VENV)/.browser
 	$(ISOLATED) env $(PYTEST) -m slow tests/e2e/page
 

@@ -60,8 +60,8 @@ def drafter(scheme, secret, security=None):
         server.close()
 
 
-def run_harness(folder, address, secret, *options):
-    (folder / "facts.json").write_text(facts_to_json(replace(reference_facts(), deadline_ms=60_000)))
+def run_harness(folder, address, secret, *options, deadline_ms=60_000):
+    (folder / "facts.json").write_text(facts_to_json(replace(reference_facts(), deadline_ms=deadline_ms)))
     if secret:
         (folder / "secret").write_text(secret + "\n")
         (folder / "secret").chmod(0o600)
@@ -102,7 +102,8 @@ def test_the_harness_takes_a_verifiers_options(tmp_path, keys, scheme):
 )
 def test_a_missing_wrong_or_needless_secret_is_one_message(tmp_path, drafters, given, said):
     with drafter("plain+tcp", drafters) as address:
-        result = run_harness(tmp_path, address, given)
+        # Without the secret, the harness tries to connect until its deadline.
+        result = run_harness(tmp_path, address, given, deadline_ms=60_000 if given else 5_000)
     # The runner captures the whole process's output, so a log line of another thread may stand beside the message.
     messages = [line for line in result.output.splitlines() if not re.match(r"\d{4}-\d\d-\d\dT", line)]
     assert (result.exit_code, [said in line and "--secret-file" in line for line in messages]) == (USAGE, [True]), (

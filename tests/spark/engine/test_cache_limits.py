@@ -36,6 +36,8 @@ def test_running_requests_keep_their_text_within_new_limits(parts, limits):
     change_limits(rig, limits)
     most_running = 0
     for _ in range(400):
+        if not core.has_work:  # an idle turn would wait for requests
+            break
         rig.turns(1)
         most_running = max(most_running, len(core.scheduler.running))
     assert 0 < most_running < 4
