@@ -15,6 +15,11 @@ from dspark_spark.monitoring import pool_view
 pytestmark = pytest.mark.system
 
 QUESTION = {"messages": [{"role": "user", "content": "Why is the sky blue?"}], "max_tokens": 16, "temperature": 0}
+CACHING_SMALL_WEIGHTS = """
+from dspark.models.engines.packed import weight_cache
+
+weight_cache.MIN_WEIGHT_BYTES = 0
+"""
 FAILING_LOAD = """
 from dspark_workers import server
 
@@ -124,3 +129,19 @@ def test_an_early_engine_answers_and_ends_cleanly_with_its_worker(packed_pair):
         (worker,) = early_children.pop().children()
     assert client.exit_status == 0
     assert not worker.is_running()
+
+
+@pytest.mark.expensive
+def test_a_single_answer_stores_its_packed_weights_and_the_next_maps_them(tmp_path, monkeypatch):
+    (tmp_path / "sitecustomize.py").write_text(CACHING_SMALL_WEIGHTS)
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path))
+    monkeypatch.setenv("DSPARK_DERIVED_CACHE", str(tmp_path))
+    earlier_children = set(psutil.Process().children())
+    with serve_single_answer() as client:
+        answer = ask(client, max_tokens=4)
+    (entry,) = (tmp_path / "weights").iterdir()
+    with serve_single_answer() as client:
+        assert ask(client, max_tokens=4) == answer
+        (server,) = set(psutil.Process().children()) - earlier_children
+        if system.IS_LINUX:
+            assert str(entry) in [mapping.path for mapping in server.memory_maps()]
