@@ -1,8 +1,7 @@
 """Turns draft logits into integer probabilities: top-k selection, an FP64 softmax, and largest-remainder rounding.
 
-A *row* is the draft distribution at one position. Its *support* is the set of tokens that it lists, and their
-probabilities are *counts* that sum to exactly `MASS` (2**24). The verifier can then use the very distribution that the
-drafter drew from. The *leftover* is what is still missing from `MASS` after each count has been rounded down.
+A row's counts sum to exactly `MASS` (2**24). The verifier can then use the very distribution that the drafter drew
+from. The *leftover* is what is still missing from `MASS` after each count has been rounded down.
 
 Invariants:
 

@@ -1,9 +1,9 @@
 """Builds, samples, packs and validates draft distributions whose probabilities are multiples of 2**-24.
 
 Rejection sampling is exact only if the server holds the very distribution q that a draft token was drawn from. So a
-worker rounds q to integer *counts* that sum to `MASS` (2**24), draws from the counts, and sends them. A *row* is q at
-one position. It lists at most `support` tokens (its *entries*), a top-k limit that both sides have agreed on. A
-worker's *reply* has a row for each of its `depth` drafts.
+worker rounds q to integer *counts* that sum to `MASS` (2**24), draws from the counts, and sends them. A row lists at
+most `support` tokens (its *entries*), a top-k limit that both sides have agreed on. A worker's *reply* has a row for
+each of its `depth` drafts.
 
 Invariants:
 - A row's ids are the target's token ids, strictly ascending. Each count is at least 1.

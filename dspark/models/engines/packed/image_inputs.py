@@ -1,7 +1,7 @@
 """Builds the inputs that the packed (CPU) engine's C pass needs, besides token ids, for sequences with images.
 
-These are the images' embeddings, the end of each token's image for bidirectional attention, and the angles of M-RoPE. A
-*segment* is one request's new tokens, and an *image span* is a run of tokens that stand for an image.
+These are the images' embeddings, the end of each token's image for bidirectional attention, and the angles of M-RoPE.
+An *image span* is a run of tokens that stand for an image.
 """
 
 from collections.abc import Sequence

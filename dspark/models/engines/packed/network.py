@@ -4,8 +4,7 @@ The weights stay *packed*: they keep the quantisation of their file, and are reo
 interleaved SIMD layout (`dspark/native/step/matmul/weight_layout.h`). Activations are integers in blocks of 32, and
 keys and values are floats or integers. A token's results do not depend on the rest of the batch.
 
-A *segment* is one request's new tokens, a *slot* is its part of the KV cache, and *taps* are the hidden states that a
-drafter reads. The C code checks no bounds, so this module validates every input.
+The C code checks no bounds, so this module validates every input.
 """
 
 import ctypes

@@ -1,7 +1,7 @@
 """Counts the weights that a forward pass of the packed (CPU) engine reads, and its multiply-adds.
 
 The thread tuner needs these counts to compare the times of passes with different shapes, and benchmarks to compute
-bandwidth. `network` is the C structure that describes the loaded model. A *segment* is one request's new tokens.
+bandwidth. `network` is the C structure that describes the loaded model.
 """
 
 from collections.abc import Iterator, Sequence

@@ -1,8 +1,7 @@
 """The KV cache of sliding-window layers in the packed (CPU) engine, as one ring buffer for each request (*slot*).
 
 A ring buffer overwrites old entries, so the prefix cache treats a window like a recurrent state, and saves it whole.
-The ring has `spare_tokens` positions beyond the window, so that a prefill chunk fits and drafts can be rolled back. A
-*segment* is one request's new tokens in a pass.
+The ring has `spare_tokens` positions beyond the window, so that a prefill chunk fits and drafts can be rolled back.
 """
 
 from collections.abc import Sequence

@@ -1,7 +1,7 @@
 """One pipeline stage of a model on the packed (CPU) engine: some consecutive layers, and their KV cache.
 
 The residual stream enters and leaves in fp32, so the pipeline stages together compute the same bits as one process. The
-last stage also has the embedding and the LM head. A *segment* is one request's new tokens.
+last stage also has the embedding and the LM head.
 
 A *tap* is a layer's output that a drafter reads. It is written by the stage that has the next layer, because with
 hyper-connections that layer mixes it from the residual streams. Qwen4's n-gram table is read by the stage that has the

@@ -1,8 +1,7 @@
 """The packed engine's model behind the `Target` interface that the scheduler calls (`segments.py`).
 
 It replaces `TorchTarget` on CPUs, and needs no torch. The weights stay *packed* in the quantisation of their file, and
-one C call runs a whole pass, from token ids to logits and *taps*, the hidden states that a drafter reads. A *slot* is
-one request's part of the KV cache, and a *segment* is its new tokens.
+one C call runs a whole pass, from token ids to logits and taps.
 
 The kernels are batch-invariant, so the output is the same with and without speculation, alone and in a batch.
 """
