@@ -1,6 +1,7 @@
 """One request cannot harm another, on any route of a real server whose memory is capped."""
 
 import json
+import os
 import sys
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager, suppress
@@ -20,8 +21,26 @@ pytestmark = [pytest.mark.system, pytest.mark.skipif(sys.platform != "linux", re
 
 SPARE_MEMORY_BYTES = 512 * 2**20
 """What each process may take during a test. That includes the stacks of its threads, which are never touched."""
+GATEWAY_ROUTE = "/models/unload"
+"""The only POST route that a gateway answers itself."""
 HISTORY = {"messages": hostile_bodies.long_history(4000), "max_tokens": 1}
 """A chat whose rendering takes minutes."""
+PACED_ENGINE = """
+import sys, time
+
+if "serve" in sys.orig_argv:
+    from dspark_spark.engine.runner import EngineRunner
+
+    step = EngineRunner.step
+
+    def paced_step(engine):
+        if len(engine.core.scheduler.running) == 1:
+            time.sleep(0.01)
+        return step(engine)
+
+    EngineRunner.step = paced_step
+"""
+"""A sitecustomize.py that gives a lone stream the pace of a real model. The tiny one would take a whole core."""
 
 
 @pytest.fixture(scope="module")
@@ -52,14 +71,18 @@ def capped_server(*arguments, **fields):
 
 
 @pytest.fixture(scope="module", params=["one model", "gateway"])
-def shared_server(request, models):
+def shared_server(request, models, tmp_path_factory):
+    folder = tmp_path_factory.mktemp("paced")
+    (folder / "sitecustomize.py").write_text(PACED_ENGINE)
     options = [f"--max-context={hostile_bodies.CONTEXT}", "--num-speculative-tokens=0", "--max-requests=1100"]
     if request.param == "gateway":
         started = capped_server("--models-dir", models, *options, model="tiny")
     else:
         started = capped_server(models / "tiny", *options)
-    with started as server:
-        yield server
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("PYTHONPATH", str(folder), prepend=os.pathsep)
+        with started as server:
+            yield server
 
 
 @pytest.fixture
@@ -69,19 +92,26 @@ def server(shared_server):
     return shared_server
 
 
-def list_bodies(route):
-    yield from route.list_generic_bodies()
-    yield from route.list_field_bodies(fill_bytes=300_000)
-    yield from route.list_chat_bodies()
+def list_bodies(route, *, is_first_route, is_forwarded):
+    """Yield the bodies for a route. What all routes do in the same code is tried on the first one only.
+
+    That is the parser's search for an error, and whatever a gateway's child does with the fields.
+    """
+    yield from (body for body in route.list_generic_bodies() if is_first_route or not body.is_slow_to_refuse)
+    if is_first_route or not is_forwarded:
+        yield from route.list_field_bodies(fill_bytes=300_000)
+        yield from route.list_chat_bodies()
 
 
 def send_hostile_bodies(client):
     routes = client.list_post_routes()
-    assert "/tokenize" in [route.path for route in routes]
+    paths = [route.path for route in routes]
+    assert "/tokenize" in paths
     for route in routes:
-        if route.path == "/models/unload":  # a valid request would wait for the stream
+        if route.path == GATEWAY_ROUTE:  # a valid request would wait for the stream
             route.example["model"] = "another"
-        for body in list_bodies(route):
+        is_forwarded = GATEWAY_ROUTE in paths and route.path != GATEWAY_ROUTE
+        for body in list_bodies(route, is_first_route=route is routes[0], is_forwarded=is_forwarded):
             status, answer = client.ask(route.path, body.data, body.encoding)
             allowed = (400, 404, 413) if body.must_be_refused else (200, 400, 404)
             assert status in allowed, (route.path, body.name, answer[:300])

@@ -54,6 +54,8 @@ class Body(NamedTuple):
     data: bytes
     must_be_refused: bool = True
     encoding: str = "identity"
+    is_slow_to_refuse: bool = False
+    """The parser needs seconds to find what is wrong, before any route sees the body."""
 
 
 class PostRoute:
@@ -77,8 +79,9 @@ class PostRoute:
         yield Body("many nested lists", self.with_field("x", _repeat(b"[" * 50 + b"]" * 50)))
         yield Body("the most lists", self.with_field("x", _repeat(b"[1]", 4 * 260_000)), must_be_refused=False)
         yield Body("deep nesting", self.with_field("x", b"[" * 100_000 + b"]" * 100_000))
-        yield Body("NaN at the end", self.with_field("x", _repeat(b"1")[:-1] + b",NaN]"))
-        yield Body("escapes, cut off", self.with_field("x", b'"\\ud800' + b"\\\\a" * (FILL_BYTES // 3)))
+        yield Body("NaN at the end", self.with_field("x", _repeat(b"1")[:-1] + b",NaN]"), is_slow_to_refuse=True)
+        escapes = b'"\\ud800' + b"\\\\a" * (FILL_BYTES // 3)
+        yield Body("escapes, cut off", self.with_field("x", escapes), is_slow_to_refuse=True)
         unknown_fields = b",".join(b'"%x":1' % number for number in range(400_000))
         yield Body("unknown fields", self.with_field("x", b"1," + unknown_fields), must_be_refused=False)
 
