@@ -38,6 +38,7 @@ from dspark.models.segments import FINAL_NORM, Taps
 from dspark.sampling.on_device.records import RECORD_WORDS
 from dspark.sampling.on_device.sampler import DeviceSampler
 from dspark_spark.cuda_runner.round_results import RoundResults
+from dspark_spark.cuda_runner.verdicts_in_flight import note_verdicts, settle_records
 
 
 class DeviceRound:
@@ -168,7 +169,7 @@ class DeviceRound:
 
     def _note_verdicts(self, row_count: int, has_penalties: bool) -> None:
         records = self._read_records(row_count)
-        self._pending_anchors.note(records, self._sampler.verdicts, self._batch.ids)
+        note_verdicts(self._pending_anchors, records, self._sampler.verdicts, self._batch.ids)
         if has_penalties:
             self._sampler.add_verified(self._batch.ids[:row_count], self._rows.on_device[:row_count, 1], records)
 
@@ -180,12 +181,12 @@ class DeviceRound:
 
     def _settle_pass(self, token_count: int) -> None:
         self._batch.settle(self._pending_anchors, token_count)
-        self._pending_anchors.settle_records(self._read_records(token_count))
+        settle_records(self._pending_anchors, self._read_records(token_count))
 
     def _settle_chains(self, padded_count: int) -> None:
         assert self._proposer is not None
         self._proposer.settle(self._pending_anchors, padded_count)
-        self._pending_anchors.settle_records(self._draft_records.on_device[:padded_count])
+        settle_records(self._pending_anchors, self._draft_records.on_device[:padded_count])
 
     def draft(self) -> None:
         sizes = self._padded_chains, self._depth

@@ -473,8 +473,8 @@ class Engine:
     def _collect(self) -> StepStage:
         """Wait for the GPU. The next step's launch and the planner use that time first."""
         self.stopwatch.lap = "verify"
-        if self.ahead.is_enabled and self._is_steady():
-            self.ahead.launch(self.current_step, self.has_arrivals)
+        if self.ahead.is_enabled and not (self.planner is not None and self.planner.is_profile_check_due):
+            self.ahead.launch(self.current_step, len(self.scheduler.ready()), self.has_arrivals)
         if self.planner is not None and self.current_step.max_drafted_depth:
             self.planner.plan_ahead()
         self.model_runner.wait(self.current_step)
@@ -676,12 +676,6 @@ class Engine:
         self._output.outbox.append((sink, replace(end, stats=sequence.stats())))
 
     # Helpers for the whole step.
-
-    def _is_steady(self) -> bool:
-        """Return whether the next step would have no other requests than the current one, and nothing comes between."""
-        has_others = len(self.scheduler.ready()) > len(self.current_step.batch.decoding)
-        is_profile_check_due = self.planner is not None and self.planner.is_profile_check_due
-        return not (has_others or is_profile_check_due or self.has_arrivals())
 
     def _shrink_batch(self, batch: ForwardBatch) -> None:
         """Fail the largest request after running out of memory, and preempt requests that cannot repeat the pass."""

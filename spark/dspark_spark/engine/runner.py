@@ -296,14 +296,10 @@ class EngineRunner:
             self.core.model.check()
         if self.profiles_while_idle:
             self._profile_while_idle()
-        self._ping_while_idle()
-        self.on_idle()
-
-    def _ping_while_idle(self) -> None:
-        """Use an idle moment to measure the round trip to at most one worker."""
         for probe in self.link.round_trip_probes if self.link else ():
             if probe.measure_if_due(self._is_idle):
-                return
+                break  # one worker's round trip is enough for an idle moment
+        self.on_idle()
 
     def _is_idle(self) -> bool:
         return not (len(self._inbox) or self._tasks or self._stop.is_set())

@@ -51,9 +51,14 @@ class StepAhead:
         """The round of `step`, until `begin` starts it."""
         self._damaged: list[Sequence] = []
 
-    def launch(self, current: EngineStep, has_arrivals: Callable[[], bool]) -> None:
-        """Launch the step after `current`, which is in flight, unless that has to wait for its results."""
-        if current.batch.prefilling or not self._model_runner.can_launch_after(current):
+    def launch(self, current: EngineStep, ready_count: int, has_arrivals: Callable[[], bool]) -> None:
+        """Launch the step after `current`, which is in flight, unless that has to wait for its results.
+
+        It has to if `ready_count` requests could run and `current` does not decode them all, or if more are arriving.
+        """
+        if ready_count > len(current.batch.decoding) or has_arrivals():
+            return
+        if not self._model_runner.can_launch_after(current):
             return
         if (planned := self._plan(current)) is None:
             return
@@ -114,9 +119,9 @@ class StepAhead:
                 return None
             # The text may overshoot `max_tokens`, where it is cut, but not the context.
             context_tokens = sequence.context_limit - len(sequence.tokens) - draft_count - 2
-            if sequence.text.remaining > 1:
+            if (tokens_left := sequence.text.remaining) > 1:
                 continuing.append(sequence)
-                max_depths[sequence.slot] = max(0, min(room_tokens, context_tokens, sequence.text.remaining - 2))
+                max_depths[sequence.slot] = max(0, min(room_tokens, context_tokens, tokens_left - 2))
         return self._rounds.plan_ahead(continuing, max_depths) if continuing else None
 
     def _needs_exact_depth(self, sequence: Sequence, draft_count: int) -> bool:

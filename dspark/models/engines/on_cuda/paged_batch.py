@@ -54,13 +54,7 @@ class SegmentArrays(NamedTuple):
 
         States and windows count as advanced from here on, so a pass that fails loses them. Raises MemoryError.
         """
-        cache.reserve_pass(segments)
-        arrays = cls.of(segments)
-        if cache.recurrent is None:
-            return arrays
-        stretches = cache.recurrent.begin(segments)
-        cache.recurrent.finish(segments, stretches)
-        return arrays._replace(stretches=stretches)
+        return cls.of(segments)._replace(stretches=_reserve(cache, segments))
 
     @classmethod
     def reserving_ahead(cls, cache: PagedKVCache, segments: Sequence[Segment], pending_drafts: Int64s) -> SegmentArrays:
@@ -68,18 +62,29 @@ class SegmentArrays(NamedTuple):
 
         No state passes a segment's earliest start, since the round in flight may end the request there.
         """
-        furthest_segments = [
-            Segment(segment.slot, segment.start, [0] * (len(segment.tokens) + drafts), rollback_floor=segment.start)
-            for segment, drafts in zip(segments, pending_drafts.tolist(), strict=True)
-        ]
-        stretches = cls.reserving(cache, furthest_segments).stretches
         arrays = cls.of(segments)
-        rows = arrays.token_counts.cumsum() - arrays.token_counts
+        furthest_counts = (arrays.token_counts + pending_drafts).tolist()
+        furthest_segments = [
+            Segment(segment.slot, segment.start, range(token_count), rollback_floor=segment.start)
+            for segment, token_count in zip(segments, furthest_counts, strict=True)
+        ]
+        stretches = _reserve(cache, furthest_segments)
+        ends = (arrays.starts + arrays.token_counts).tolist()
+        rows = (arrays.token_counts.cumsum() - arrays.token_counts).tolist()
         stretches = [
-            stretch._replace(end=stretch.start + len(segment.tokens), row=row)
-            for stretch, segment, row in zip(stretches, segments, rows.tolist(), strict=False)
+            RecurrentSegmentWork(work.slot, work.state_position, work.start, work.rollback_floor, end, row)
+            for work, end, row in zip(stretches, ends, rows, strict=False)
         ]
         return arrays._replace(stretches=stretches, pending_drafts=pending_drafts)
+
+
+def _reserve(cache: PagedKVCache, segments: Sequence[Segment]) -> list[RecurrentSegmentWork]:
+    cache.reserve_pass(segments)
+    if cache.recurrent is None:
+        return []
+    stretches = cache.recurrent.begin(segments)
+    cache.recurrent.finish(segments, stretches)
+    return stretches
 
 
 class DevicePlan(NamedTuple):
