@@ -8,7 +8,7 @@ REMOVED_BENCHMARKS = (
     *("vllm", "vllm-memory", "wire"),
 )
 REMOVED_COMMANDS = tuple(f"dspark bench {name}" for name in REMOVED_BENCHMARKS)
-REMOVED_OPTIONS = ("dspark bench perplexity --compact-ranks", "dspark bench jobs --page")
+REMOVED_OPTIONS = ("dspark bench perplexity --compact-ranks",)
 
 
 def is_removed(command):

@@ -138,6 +138,7 @@ def clients(release, worker):
 def test_commands_and_options_stay_and_no_further_one_is_required():
     released = {line for line in PROMISED["options"] if not is_removed(line)}
     today = set(offered(app))
+    today |= {line.removesuffix("...") for line in today}  # an option may become repeatable
     optional = {line.removesuffix(" required") for line in released - today}
     assert optional - today == set()
     required = {line for line in today - set(PROMISED["options"]) if line.endswith(" required")}
