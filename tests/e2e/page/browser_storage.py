@@ -38,9 +38,12 @@ RESTORE_DATABASE = """({ version, stores }) => new Promise((resolve) => {
 
 
 def record_chat(page):
-    """Save a chat with an image and a text file. Return the browser's storage, and the request of the next turn."""
+    """Save a chat with an image, a text file and a regenerated answer.
+
+    Return the browser's storage, the request of the next turn, and the answers that Undo brings back.
+    """
     page.route("**/ui/state?*", lambda route: route.fulfill(json=STATE_WITH_IMAGES))
-    asked = answer_with(page, "A", "B", "C")
+    asked = answer_with(page, "A", "R", "B", "C")
     page.fill("#system", "Be brief.")
     page.fill("#temperature", "0.5")
     page.fill("#length", "9")
@@ -51,7 +54,11 @@ def record_chat(page):
     attach(page, "说明.txt", "Köln\n你好".encode())
     say(page, "second", 2)
     page.wait_for_selector(SAVED)
+    page.click(".regenerate:visible")
+    page.wait_for_selector(".undo")
+    page.wait_for_selector(SAVED)
     page.evaluate("onpagehide()")  # the tab's storage is otherwise written only after a pause
     storage = {"database": page.evaluate(READ_DATABASE), "sessionStorage": page.evaluate("({ ...sessionStorage })")}
     say(page, "third", 3)
-    return storage | {"next_request": {name: asked[-1][name] for name in REQUEST_FIELDS}}
+    next_request = {name: asked[-1][name] for name in REQUEST_FIELDS}
+    return storage | {"next_request": next_request, "answers_after_undo": ["A", "R"]}

@@ -314,6 +314,9 @@ def check_that_a_recording_opens_whole(page, recorded, source):
     say(other, "fourth", 4)
     assert asked[0]["messages"][:-2] == recorded["next_request"]["messages"]
     assert listed_titles(other) == ["first"]
+    if "answers_after_undo" in recorded:  # releases up to 0.10.0 kept no versions of a turn
+        other.click(".undo")
+        assert answers(other) == recorded["answers_after_undo"]
 
 
 @pytest.mark.parametrize("source", ["database", "tab"])
