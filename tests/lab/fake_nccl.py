@@ -54,7 +54,8 @@ class FakeNccl:
         return _DONE
 
     def allgather(self, outputs: list[list[Tensor]], tensors: list[Tensor]) -> Any:
-        for output, part in zip(*outputs, _all_gather(*tensors, self).unbind(), strict=True):
+        (values,) = tensors
+        for output, part in zip(*outputs, _all_gather(values, self).unbind(), strict=True):
             output.copy_(part)
         return _DONE
 

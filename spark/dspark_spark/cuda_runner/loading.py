@@ -1,6 +1,7 @@
 """Puts together the runner of a target on the engine `cuda`, with its drafter if that runs in the round."""
 
 import logging
+from collections.abc import Callable
 from copy import replace
 from typing import cast
 
@@ -32,7 +33,7 @@ def load_runner(
 ) -> CudaRunner:
     """Load the drafter, unless workers run it, and make room for it in the KV caches. Raises ModelConfigError."""
     target = cast(PagedTarget, model)
-    make_runner = CudaRunner
+    make_runner: Callable[..., CudaRunner] = CudaRunner
     if isinstance(model, PagedGroupTarget):
         target = model.local_target
         make_runner = RankRunner
