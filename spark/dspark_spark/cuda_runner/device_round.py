@@ -190,8 +190,8 @@ class DeviceRound:
 
     def draft(self) -> None:
         sizes = self._padded_chains, self._depth
-        with self.results.timing_drafts():
-            self._run(("draft", *sizes), partial(self._draft, *sizes))
+        self._run(("draft", *sizes), partial(self._draft, *sizes))
+        self.results.mark_drafted()
 
     def _draft(self, padded_count: int, depth: int) -> None:
         proposer = self._proposer

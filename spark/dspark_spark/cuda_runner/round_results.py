@@ -1,14 +1,11 @@
 """Brings a round's drafts and verdicts to the host."""
 
-from collections.abc import Iterator
-from contextlib import contextmanager
-
 import torch
 from torch import Tensor
 
 
 class RoundResults:
-    """Pinned copies of the first `pass_ids` and `verdicts` of one round, and its time for drafting."""
+    """Pinned copies of the first `pass_ids` and `verdicts` of one round, and its times on the GPU."""
 
     def __init__(self, pass_ids: Tensor, verdicts: Tensor) -> None:
         self._pass_ids = pass_ids
@@ -17,7 +14,7 @@ class RoundResults:
         self._host_verdicts = torch.zeros(verdicts.shape, dtype=verdicts.dtype, pin_memory=True)
         self._token_count = 0
         self._verdict_count = 0
-        self._draft_begun, self._draft_ended, self._downloaded = (
+        self._begun, self._drafted, self._downloaded = (
             torch.cuda.Event(enable_timing=True)  # type: ignore[no-untyped-call]
             for _ in range(3)
         )
@@ -37,13 +34,16 @@ class RoundResults:
         self._downloaded.synchronize()
         return self._host_ids[: self._token_count].tolist(), self._host_verdicts[: self._verdict_count].tolist()
 
-    @contextmanager
-    def timing_drafts(self) -> Iterator[None]:
-        self._draft_begun.record()
-        yield
-        self._draft_ended.record()
+    def mark_begun(self) -> None:
+        self._begun.record()
+
+    def mark_drafted(self) -> None:
+        self._drafted.record()
 
     def read_draft_s(self) -> float:
-        """Return the GPU's time for the block of `timing_drafts`, which must have ended."""
-        elapsed_ms: float = self._draft_begun.elapsed_time(self._draft_ended)
-        return elapsed_ms / 1000
+        """Return the GPU's time from `mark_begun` to `mark_drafted`. Call this after `end_download`."""
+        return float(self._begun.elapsed_time(self._drafted)) / 1000
+
+    def read_round_s(self) -> float:
+        """Return the GPU's time from `mark_begun` to the end of the download. Call this after `end_download`."""
+        return float(self._begun.elapsed_time(self._downloaded)) / 1000

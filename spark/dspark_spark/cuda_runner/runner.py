@@ -55,6 +55,7 @@ class _Launch(Struct):
 
     requests: StepRequests
     results: RoundResults
+    is_ahead: bool
     drafted_tokens: int = 0
     """The number of the pass's first tokens that hold all drafts of the device."""
     mask_errors: dict[int, GrammarError] = {}
@@ -149,8 +150,9 @@ class CudaRunner:
         row_count = min(token_count, len(round_.logits))
         records = np.zeros((round_.count_records(row_count), RECORD_WORDS), np.int64)
         graph_count = round_.graph_count
-        started_s = time.perf_counter()
         with torch.cuda.device(self._cache.device):
+            torch.cuda.synchronize()  # a step ahead that all its requests have left may still be running
+            started_s = time.perf_counter()
             with round_.inputs.open():
                 round_.stage_pass(SegmentArrays.of([]), token_count, text[:token_count])
                 round_.stage_rows(records, range(row_count), np.full(row_count, -1))
@@ -199,6 +201,7 @@ class CudaRunner:
         with torch.cuda.device(self._cache.device):
             launch = self._upload(step)
             requests = launch.requests
+            launch.results.mark_begun()
             if launch.drafted_tokens:
                 round_.draft()
                 if SamplerPath.MASKED in requests.paths:
@@ -232,7 +235,7 @@ class CudaRunner:
         requests = self._requests.describe(batch.sampling(), is_ahead=step.follows is not None)
         with round_.inputs.open():
             round_.stage_pass(segments, len(segments.ids))
-            launch = step.launch = _Launch(requests, round_.results)
+            launch = step.launch = _Launch(requests, round_.results, is_ahead=step.follows is not None)
             self._stage_drafts(step, pending_drafts)
             if requests.worker_rows:
                 self._worker_rows.stage(requests.worker_rows)
@@ -294,6 +297,8 @@ class CudaRunner:
             kept_indices = launch.requests.keep_only(step.batch.sampling())
             launch.verdicts = [launch.verdicts[index] for index in kept_indices]
         step.taps = self._round.host_taps
+        if launch.is_ahead:
+            step.overlapped_s = launch.results.read_round_s()
         if launch.drafted_tokens:
             step.drafter_s = launch.results.read_draft_s()
             first_rows = launch.requests.first_rows.tolist()

@@ -474,7 +474,7 @@ class Engine:
         """Wait for the GPU. The next step's launch and the planner use that time first."""
         self.stopwatch.lap = "verify"
         if self.ahead.is_enabled and not (self.planner is not None and self.planner.is_profile_check_due):
-            self.ahead.launch(self.current_step, len(self.scheduler.ready()), self.has_arrivals)
+            self.ahead.launch(self.current_step, self.scheduler.ready(), self.has_arrivals)
         if self.planner is not None and self.current_step.max_drafted_depth:
             self.planner.plan_ahead()
         self.model_runner.wait(self.current_step)

@@ -75,6 +75,8 @@ class Sequence:
     """The acceptance mode (see `lanes`), which never changes."""
     computed: int = 0
     """The number of valid KV entries. During decoding it excludes the anchor, which is computed with the drafts."""
+    ahead_end: int = 0
+    """The position up to which its last step that was launched ahead may write KV entries (see `step_ahead`)."""
     round: int = 0
     """The number of the current sampling step, from 1. It keys the random numbers, so no two steps share a key."""
     lease: DraftLease | None = None
@@ -221,6 +223,7 @@ class Sequence:
         """Reset what belonged to the lost slot. The rounds go on counting, so no random number is used twice."""
         self.slot = NO_SLOT
         self.computed = 0
+        self.ahead_end = 0
         self.prefill_end = len(self.tokens)
         self.computes_forced = False
         self.last_accepted = None

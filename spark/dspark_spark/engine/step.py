@@ -100,6 +100,8 @@ class EngineStep(Struct):
     """The outcome of each request that samples, which JUDGE sets."""
     is_timed: bool = True
     """Whether the step's times say anything about later steps, which those of capturing a CUDA graph do not."""
+    overlapped_s: float | None = None
+    """The GPU's own time for a step that was launched ahead. The host has worked in its shadow."""
     follows: EngineStep | None = None
     """The step in flight, while this one is being launched ahead of its results (see `step_ahead`)."""
     launch: Any = None
@@ -119,7 +121,12 @@ class EngineStep(Struct):
         return [round_.replies for round_ in self.due if round_.replies is not None and round_.replies.waiting]
 
     def split_drafting_lap(self, stopwatch: LapStopwatch, *, is_other_group_asked: bool) -> None:
-        """Move `drafter_s` into a lap of its own, out of the laps in which the engine has waited for the drafter."""
+        """Move `drafter_s` into a lap of its own, out of the laps in which the engine has waited for the drafter.
+
+        The laps of a step that was launched ahead say nothing about the GPU, so they first become one of its length.
+        """
+        if self.overlapped_s is not None:
+            stopwatch.merge("verify", min_s=self.overlapped_s)
         if self.asked:
             remaining_s = stopwatch.split("link", "drafter", self.drafter_s)
             if not is_other_group_asked:  # a worker that wakes on this thread's core drafts before the send returns

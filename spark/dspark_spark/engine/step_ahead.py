@@ -10,7 +10,8 @@ Invariants:
 
 - That round changes nothing that is committed. It writes only KV entries after the results in flight, and moves no
   recurrent state past their first token. Whatever reuses its pages or its slot comes later on the device.
-- A step that is ahead changes no request until `begin`, when the step before it has been committed.
+- A step that is ahead changes no request's text or round until `begin`, when the step before it has been committed.
+- A request that stays in it keeps its KV entries up to `ahead_end`, also while the KV pool is full.
 - Whether a step is launched ahead, and whether a request leaves it, depends on none of its draws.
 """
 
@@ -19,6 +20,7 @@ from collections.abc import Callable
 
 from dspark.process.hardware.device_health import is_out_of_memory
 from dspark_proto import Lane
+from dspark_spark.engine.batch import count_decode_rows
 from dspark_spark.engine.draft_rounds import DraftRounds, PlannedRound
 from dspark_spark.engine.model_runner import ModelRunner
 from dspark_spark.engine.sequence import Sequence
@@ -51,12 +53,13 @@ class StepAhead:
         """The round of `step`, until `begin` starts it."""
         self._damaged: list[Sequence] = []
 
-    def launch(self, current: EngineStep, ready_count: int, has_arrivals: Callable[[], bool]) -> None:
+    def launch(self, current: EngineStep, ready: list[Sequence], has_arrivals: Callable[[], bool]) -> None:
         """Launch the step after `current`, which is in flight, unless that has to wait for its results.
 
-        It has to if `ready_count` requests could run and `current` does not decode them all, or if more are arriving.
+        It has to unless `current` decodes exactly the requests that are `ready` to run, and none is arriving. One that
+        has become blocked waits for a copy of its state, which another step would overwrite.
         """
-        if ready_count > len(current.batch.decoding) or has_arrivals():
+        if set(map(id, ready)) != {id(sequence) for sequence, _ in current.batch.decoding} or has_arrivals():
             return
         if not self._model_runner.can_launch_after(current):
             return
@@ -71,6 +74,10 @@ class StepAhead:
             self._give_up(step)
             return
         step.follows = None  # or each step would keep all earlier ones alive
+        current.is_timed &= step.is_timed  # a capture for `step` has taken its time out of `current`
+        pending_drafts = current.batch.count_drafts()
+        for sequence, proposal in step.batch.decoding:
+            sequence.ahead_end = len(sequence.tokens) + pending_drafts[sequence.slot] + count_decode_rows(proposal)
         self.step = step
         self._planned = planned
 
@@ -103,7 +110,9 @@ class StepAhead:
         batch = self.step.batch
         if self._planned is None and any([member is sequence and proposal for member, proposal in batch.decoding]):
             tally.discards["cancelled"] += 1
-        batch.decoding = [entry for entry in batch.decoding if entry[0] is not sequence]
+        staying = [entry for entry in batch.decoding if entry[0] is not sequence]
+        self.step.is_timed &= len(staying) == len(batch.decoding)  # or the pass is larger than its batch
+        batch.decoding = staying
         if not batch.decoding:
             self.step = None
 

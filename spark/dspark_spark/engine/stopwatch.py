@@ -39,6 +39,10 @@ class LapStopwatch:
         self._laps[name] -= moved_s
         return seconds - moved_s
 
+    def merge(self, name: str, *, min_s: float) -> None:
+        """Move the time of all laps to the lap `name`, and give it at least `min_s`."""
+        self._laps = dict.fromkeys(self._laps, 0.0) | {name: max(min_s, sum(self._laps.values()))}
+
     def end(self) -> dict[str, float]:
         """End the step, and return its laps."""
         with self._lock:

@@ -7,9 +7,12 @@ from typing import NamedTuple
 import pytest
 import torch
 
+from dspark.models.engines.on_cuda.paged_cache import PagedKVCache
 from dspark.models.engines.on_cuda.paged_decoder import PagedDecoder
 from dspark.random_models.tiny_pair import write_target, write_target_with_mtp_head
 from dspark.startup.speculative import PromptLookupSettings
+from dspark_spark.cuda_runner.round_results import RoundResults
+from dspark_spark.engine.pacing.depth import DepthPlanner
 from tests.dspark.drafters.mtp import qwen4_head
 from tests.dspark.models import tiny_qwen4
 from tests.dspark.models.family_cases import Case, random_model
@@ -168,3 +171,57 @@ def test_a_launch_ahead_that_runs_out_of_vram_spoils_no_state(hybrid, monkeypatc
         next_turn = rig.answer([*range(70), *reader.ids], max_tokens=10)
     assert reader.ids + next_turn.ids == wanted
     assert not core.ahead.is_enabled
+
+
+def test_a_state_that_waits_to_be_saved_is_not_overtaken(hybrid):
+    """All requests pass a checkpoint in one step, and a gap between steps has time for only one of their states."""
+    prompts = [[first, 1, 2] for first in range(4)]
+    with FakeCuda():
+        rig = cuda_rig(hybrid, prefix_cache_gib=0.01, max_num_batched_tokens=16, transfer_time_share=0)
+        readers = [rig.ask(prompt, max_tokens=56) for prompt in prompts]
+        rig.finish(*readers)
+        retries = [rig.answer([*prompts[n], *readers[n].ids[:50]], max_tokens=4) for n in range(4)]
+    assert [retry.ids for retry in retries] == [reader.ids[50:54] for reader in readers]
+    assert [retry.last.cached_tokens for retry in retries] == [48] * 4
+
+
+def test_a_full_pool_takes_nothing_that_the_round_ahead_has_written(packed_pair, monkeypatch):
+    """A request inherits the memory of a long text, and loses its unused part just before it begins a new page."""
+    free = PagedKVCache.free
+
+    def free_and_poison(cache, *arguments):
+        free(cache, *arguments)
+        for network in cache.networks:
+            network[:, cache._free_pages] = torch.nan
+
+    monkeypatch.setattr(PagedKVCache, "free", free_and_poison)
+    texts = []
+    with FakeCuda():
+        for overlaps in False, True:
+            rig = cuda_rig(packed_pair.target, packed_pair.target, slots=2, kv_cache_tokens=256, overlaps=overlaps)
+            rig.answer(range(199), max_tokens=1)
+            readers = [rig.ask(prompt, max_tokens=45) for prompt in (range(100, 121), range(200, 226))]
+            rig.finish(*readers)
+            texts.append([(reader.ids, reader.finish) for reader in readers])
+    assert texts[1] == texts[0]
+
+
+def test_the_planner_learns_the_gpus_time_even_if_the_host_never_waits(packed_pair, monkeypatch):
+    """The GPU may end a round while the host admits a request. A graph's capture must spoil no other step's time."""
+    timings = []
+    monkeypatch.setattr(DepthPlanner, "record_timing", lambda planner, timing: timings.append(timing))
+    with FakeCuda():
+        monkeypatch.setattr(RoundResults, "read_draft_s", lambda results: 100.0)
+        monkeypatch.setattr(RoundResults, "read_round_s", lambda results: 300.0)
+        rig = cuda_rig(packed_pair.target, packed_pair.drafter, adaptive_depth=True)
+        core = rig.engine.core
+        rig.ask([0, 1, 2], max_tokens=200)
+        overlapped = []
+        for _ in range(10):
+            timings.clear()
+            was_ahead = core.ahead.step is not None
+            graph_count = core.model_runner._round.graph_count
+            rig.turns(1)
+            assert not (timings and core.model_runner._round.graph_count > graph_count)
+            overlapped += timings if was_ahead else []
+    assert {(timing.draft_s, timing.verify_s) for timing in overlapped if timing.depth} == {(100.0, 200.0)}

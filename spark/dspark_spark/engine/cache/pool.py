@@ -50,11 +50,14 @@ class KVPool:
         if length > self.allocated[slot]:
             self.allocated[slot] = length
 
-    def shrink(self, slot: int, length: int) -> None:
-        """Free the slot's memory after its first `length` entries."""
+    def shrink(self, slot: int, length: int, ahead_end: int = 0) -> None:
+        """Free the slot's memory after its first `length` entries.
+
+        Those before `ahead_end` belong to a step in flight. They stay, and take the pool's slack, as drafts do.
+        """
         self.allocated[slot] = length
         self._shared_cells.cut(slot, length)
-        self._model.free_slot(self._kv_cache, slot, length)
+        self._model.free_slot(self._kv_cache, slot, max(length, ahead_end))
 
     def share(self, source: int, slot: int, length: int, shared_length: int) -> None:
         """Replace the slot's contents with the first `length` cells of `source`, which takes no memory yet.

@@ -207,7 +207,9 @@ class PrefixCache:
         needed_tokens = {slot: len(sequence.tokens) for slot, (sequence, _) in self.running.items()}
         self.slots.evict_from_free_slots(needed_tokens)
         needed_tokens |= {slot: text.kv_tokens for slot, text in self.free.items()}
-        lost_locations = self.transfers.advance([needed_tokens[slot] for slot in sorted(needed_tokens)], has_time)
+        needed_by_slot = [needed_tokens[slot] for slot in sorted(needed_tokens)]
+        ahead_ends = {slot: sequence.ahead_end for slot, (sequence, _) in self.running.items()}
+        lost_locations = self.transfers.advance(needed_by_slot, ahead_ends, has_time)
         for location in lost_locations:
             if isinstance(location, HostBuffer):
                 self.ram_tier.evict_failed(location)

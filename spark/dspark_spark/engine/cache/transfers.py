@@ -198,11 +198,12 @@ class TransferQueue:
                     backlogs[transfer.source] += token_count
         return backlogs
 
-    def advance(self, needed_tokens: list[int], has_time: bool) -> set[Location]:
+    def advance(self, needed_tokens: list[int], ahead_ends: dict[int, int], has_time: bool) -> set[Location]:
         """Free memory, unblock requests, and copy up to `piece_tokens`.
 
         Args:
             needed_tokens: the number of KV entries that the index counts on, by slot.
+            ahead_ends: the `Sequence.ahead_end` of each running request, by slot.
             has_time: False to copy only what the next forward pass needs in order to fit into the KV pool.
 
         Returns:
@@ -217,7 +218,7 @@ class TransferQueue:
         while True:
             lost |= self.make_links()
             max_freed = sum(self._pool.allocated) if self._exceeds_slack() else freeing_budget
-            freeing_budget -= self._free_unused(needed_tokens, max_freed)
+            freeing_budget -= self._free_unused(needed_tokens, ahead_ends, max_freed)
             is_urgent = self._exceeds_slack()
             self._unblock_ready(needed_tokens)
             if not self.pending:
@@ -273,7 +274,7 @@ class TransferQueue:
         """Return whether the slots exceed the pool's capacity by more than the one piece that `pool_slack` allows."""
         return self._pool.exceeds(self._pool.capacity_tokens + self.piece_tokens)
 
-    def _free_unused(self, needed_tokens: list[int], max_tokens: int) -> int:
+    def _free_unused(self, needed_tokens: list[int], ahead_ends: dict[int, int], max_tokens: int) -> int:
         """Free unused KV entries, in whole pieces, until the pool has no shortfall. Return how many were freed."""
         allocated = self._pool.allocated
         freed_tokens = 0
@@ -285,7 +286,7 @@ class TransferQueue:
             length = allocated[slot] - min(shortfall, max_tokens - freed_tokens)
             length = max(in_use[slot], length - length % self.piece_tokens)
             freed_tokens += allocated[slot] - length
-            self._pool.shrink(slot, length)
+            self._pool.shrink(slot, length, ahead_ends.get(slot, 0))
         return freed_tokens
 
     def _count_pinned(self, slot: int) -> int:
