@@ -21,6 +21,7 @@ from dspark_spark.drafting.tap_store import BLOCK
 from dspark_spark.engine.api import GenerateRequest, SamplingParams
 from dspark_spark.engine.cache import hand_over
 from dspark_spark.engine.cache.hand_over import HandOverLimits
+from dspark_spark.engine.cache.ram_tier import RamTier
 from dspark_spark.ranks.named_caches import NamedCaches
 from dspark_spark.stages.pipeline_target import PipelineTarget
 from tests.dspark.parallel.pipelines import pipeline_of
@@ -164,6 +165,21 @@ def test_too_little_memory_keeps_the_newest_chat_and_the_beginning_of_the_next(h
         position_bytes = home.engine.model.description.position_bytes
         home.move((2,), replace(UNLIMITED, host_bytes=(288 + 256 + 8) * position_bytes))
         assert [home.count_recomputed(answer) for answer in (newest, older, oldest)] == [16, 304 - 256, 304]
+
+
+def test_chats_that_fit_the_ram_tier_by_sharing_a_prefix_all_outlast_a_change(household):
+    with household("dense-dspark", slots=1) as home:
+        system_prompt = home.ask(new_tokens=800).all_ids
+        chats = [home.ask(system_prompt, new_tokens=150) for _ in range(5)]
+        tier = home.engine.cache.ram_tier
+        assert len(tier.buffers) == 4
+        capacity = int(1.1 * tier.used_bytes)  # each stage rounds its part of a piece up to pages
+        with patch.object(RamTier, "capacity_bytes", property(lambda _: capacity, lambda *_: None), create=True):
+            home.move((2,))
+            tier = home.engine.cache.ram_tier
+            assert len(tier.buffers) == 4
+            assert tier.used_bytes <= capacity
+            assert home.count_recomputed(chats[0]) <= BLOCK
 
 
 def test_a_host_without_spare_memory_keeps_nothing_of_other_stages_in_its_ram_tier(household):

@@ -331,6 +331,8 @@ class _Placer:
         self._free_ram_bytes = min(cache.ram_tier.capacity_bytes, self._count_spare_host_bytes(host_bytes))
         self._offloaded_states: dict[int, CachedState] = {}
         """The states in the RAM tier by the `id` of their bytes, since several texts may hold one."""
+        self._offloaded_piece_ids: set[int] = set()
+        """The `id` of each whole piece in the RAM tier. Several texts may hold one, and it takes its memory once."""
         self._urgent_transfers: list[KvTransfer] = []
 
     def place(self, carried: CarriedText) -> CachedText | None:
@@ -385,12 +387,18 @@ class _Placer:
 
     def _put_in_ram_tier(self, text: CachedText, carried: CarriedText) -> bool:
         ram_tier = self._cache.ram_tier
-        size_bytes = ram_tier.count_text_bytes(carried.length)
+        piece_tokens = self._cache.transfers.piece_tokens
+        shareable_tokens = round_down(carried.length, piece_tokens)
+        piece_ids = {id(piece) for start, piece in carried.pieces.items() if start < shareable_tokens}
+        repeated_tokens = piece_tokens * len(piece_ids & self._offloaded_piece_ids)
+        added_bytes = ram_tier.count_text_bytes(carried.length - repeated_tokens)
         state_bytes = self._count_state_bytes(carried.states[0]) if carried.states else 0
-        if size_bytes + state_bytes > self._free_ram_bytes or ram_tier.is_full_of_texts:
+        if added_bytes + state_bytes > self._free_ram_bytes or ram_tier.is_full_of_texts:
             return False
-        self._free_ram_bytes -= size_bytes
-        ram_tier.buffers[text] = HostBuffer(size_bytes, carried.pieces, is_handed_over=True)
+        self._free_ram_bytes -= added_bytes
+        self._offloaded_piece_ids |= piece_ids
+        size_bytes = ram_tier.count_text_bytes(carried.length)
+        ram_tier.add_buffer(text, HostBuffer(size_bytes, carried.pieces, shareable_tokens, is_handed_over=True))
         self._cache.index.insert(text, round_down(carried.length, BLOCK))
         return True
 

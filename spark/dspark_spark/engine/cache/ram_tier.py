@@ -22,7 +22,6 @@ Of a text that is larger than the whole tier, only the beginning is offloaded.
 
 import math
 from bisect import bisect_right
-from collections.abc import Iterable
 from typing import Any, cast
 
 from dspark.models.segments import SavingTarget, Target
@@ -77,13 +76,14 @@ class RamTier:
         self._min_unique_tokens = min_unique_tokens
         self._pinned_states: list[HostBuffer] = []
         self._repeated_bytes: int | None = 0
-        """`_count_repeated_bytes` of all texts, or None if they have changed. The metrics need it in every step."""
+        """The bytes that sharing saves, or None if the texts have changed. The metrics need it in every step."""
 
     @property
     def used_bytes(self) -> int:
         """The size of all texts with their taps, of all states, and of the logprobs."""
         if self._repeated_bytes is None:
-            self._repeated_bytes = self._count_repeated_bytes(self.buffers.values())
+            repeated_tokens = self._transfers.piece_tokens * count_repeated_pieces(self.buffers.values())
+            self._repeated_bytes = self.count_text_bytes(repeated_tokens)
         states = (state.buffer for state in self._index.offloaded_states if state.buffer is not None)
         buffers = {*self.buffers.values(), *states, *self.find_states_in_transit()}
         return self.scores.used_bytes + sum(buffer.size_bytes for buffer in buffers) - self._repeated_bytes
@@ -126,7 +126,7 @@ class RamTier:
             if buffer:
                 staying_buffers.add(buffer)
         staying_bytes += sum(buffer.size_bytes for buffer in staying_buffers)
-        staying_bytes -= self._count_repeated_bytes(staying_buffers)
+        staying_bytes -= self.count_text_bytes(self._transfers.piece_tokens * count_repeated_pieces(staying_buffers))
         return staying_bytes + size_bytes <= self.capacity_bytes
 
     def reserve_state(self, position: int) -> HostBuffer:
@@ -181,6 +181,11 @@ class RamTier:
         while self.scores.used_bytes and self.used_bytes > self.capacity_bytes:
             self._evict_cheapest(max_cost=math.inf, pinned=None)
 
+    def add_buffer(self, text: CachedText, buffer: HostBuffer) -> None:
+        """Count a text's buffer from now on. The caller has made room for it."""
+        self.buffers[text] = buffer
+        self._repeated_bytes = None
+
     def remove(self, text: CachedText) -> None:
         """Remove a text, without counting it as evicted."""
         self._transfers.evict_buffer(self.buffers.pop(text))
@@ -227,8 +232,7 @@ class RamTier:
             self._index.truncate(text, round_down(length, BLOCK))
         buffer = HostBuffer(self.count_text_bytes(length))
         self._find_shared_prefix(text, self.buffers).share_with(buffer)
-        self.buffers[text] = buffer
-        self._repeated_bytes = None
+        self.add_buffer(text, buffer)
         text.tail_end = 0
         # An evicted buffer keeps its memory while it is being restored. The new one may have to wait for that memory.
         evicted_by_transfer = {
@@ -242,9 +246,6 @@ class RamTier:
 
     def _find_shared_prefix(self, text: CachedText, buffers: dict[CachedText, HostBuffer]) -> SharedPrefix:
         return find_shared_prefix(text, self._index.longest_hit(text), buffers, self._transfers.piece_tokens)
-
-    def _count_repeated_bytes(self, buffers: Iterable[HostBuffer]) -> int:
-        return self.count_text_bytes(self._transfers.piece_tokens * count_repeated_pieces(buffers))
 
     def _evict_until_fits(self, text: CachedText, pinned: CachedText | None) -> bool:
         """Evict cheaper entries until the text fits. Return whether it does."""
