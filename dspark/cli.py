@@ -16,6 +16,12 @@ def _leave_pid_1() -> None:
     signal.signal(signal.SIGTERM, handler)
 
 
+def _has_running_server() -> bool:
+    from dspark.app.instances import registry
+
+    return bool(registry.running())
+
+
 def main() -> None:
     """Import the command line and run it."""
     # The variable, from `dspark.system.init_process`, means that the child of PID 1 has called exec to get here again.
@@ -33,7 +39,7 @@ def main() -> None:
     quick_process.limit_blas_spinning()
     link.connect()
     if sys.argv[1:2] == ["run"]:  # its server can import while this process does
-        head_start.begin_server()
+        head_start.begin_server(_has_running_server)
     elif sys.argv[1:2] == ["run-batch"] and not any(word.startswith("--url") for word in sys.argv):
         head_start.begin_engine()
     from dspark.app import cli

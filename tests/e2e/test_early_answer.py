@@ -1,6 +1,8 @@
 """The server of a single question answers before it loads its drafter, and any other server starts its worker early."""
 
+import signal
 import subprocess
+import sys
 from contextlib import closing, contextmanager
 
 import httpx
@@ -11,6 +13,7 @@ from dspark import system
 from dspark.app.instances import children, head_start
 from dspark.offline.engine_client import EngineClient
 from dspark_spark.monitoring import pool_view
+from tests.support.processes import wait_until
 
 pytestmark = pytest.mark.system
 
@@ -19,6 +22,11 @@ CACHING_SMALL_WEIGHTS = """
 from dspark.models.engines.packed import weight_cache
 
 weight_cache.MIN_WEIGHT_BYTES = 0
+"""
+ENDLESS_WRITE = """
+import time
+
+weight_cache._write_with_checksum = lambda *arguments: time.sleep(600)
 """
 FAILING_LOAD = """
 from dspark_workers import server
@@ -89,7 +97,7 @@ def test_a_drafter_that_fails_to_load_costs_no_answer_and_is_explained(tmp_path,
 def test_an_early_worker_drafts_or_is_ended(packed_pair, tmp_path, monkeypatch, option, first_worker_options):
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
     earlier_children = set(psutil.Process().children())
-    head_start.begin_server()
+    head_start.begin_server(lambda: False)
     arguments = [f"--target={packed_pair.target}", f"--drafter={packed_pair.drafter}", "--threads=2", option]
     with children.private_server(arguments, shows_progress=False, verbose=False) as access:
         (server,) = set(psutil.Process().children()) - earlier_children
@@ -145,3 +153,23 @@ def test_a_single_answer_stores_its_packed_weights_and_the_next_maps_them(tmp_pa
         (server,) = set(psutil.Process().children()) - earlier_children
         if system.IS_LINUX:
             assert str(entry) in [mapping.path for mapping in server.memory_maps()]
+
+
+@pytest.mark.skipif(not system.IS_POSIX, reason="Windows cannot send Ctrl-C to one process")
+@pytest.mark.expensive_except("storing")
+@pytest.mark.parametrize("phase", ["answering", "storing"])
+def test_ctrl_c_does_not_wait_for_the_weights_to_be_stored(tmp_path, monkeypatch, phase):
+    """If it did, the server would be killed in its endless write, and leave the temporary file."""
+    (tmp_path / "sitecustomize.py").write_text(CACHING_SMALL_WEIGHTS + ENDLESS_WRITE)
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path))
+    monkeypatch.setenv("DSPARK_DERIVED_CACHE", str(tmp_path))
+    max_tokens, status = ("2", 0) if phase == "storing" else ("1000", 130)
+    command = [sys.executable, "-m", "dspark.cli", "run", "embedded", "Tell a long story.", "--threads=1"]
+    command += ["--temperature=0", f"--max-tokens={max_tokens}"]
+    with subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.PIPE) as run:
+        assert run.stdout.read(1)
+        wait_until(lambda: phase == "answering" or list(tmp_path.glob("weights/*")))
+        run.send_signal(signal.SIGINT)
+        _, errors = run.communicate(timeout=120)
+    assert (run.returncode, list(tmp_path.glob("weights/*"))) == (status, [])
+    assert b"Traceback" not in errors

@@ -12,7 +12,7 @@ import time
 from contextlib import suppress
 from importlib import import_module
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, NamedTuple
+from typing import TYPE_CHECKING, Annotated, Any, NamedTuple, NoReturn
 
 import typer
 from typer import Argument, Option
@@ -223,7 +223,16 @@ def run(
         is_model_explicit=is_model_explicit,
         has_server_ended=access.has_ended,
     )
-    raise typer.Exit(session.run(options))
+    _exit_after_chat(context, session.run(options))
+
+
+def _exit_after_chat(context: typer.Context, status: int) -> NoReturn:
+    """Exit with the chat's status. Unless Ctrl-C has ended it, a private server may first store its weights."""
+    from dspark.app.chat.session import EXIT_INTERRUPTED
+
+    if status != EXIT_INTERRUPTED:
+        context.close()  # before the exception below, which would hurry the server
+    raise typer.Exit(status)
 
 
 def _import_chat() -> None:

@@ -6,7 +6,7 @@ import secrets
 import shutil
 import subprocess
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from typing import NoReturn
 
@@ -86,6 +86,8 @@ def private_server(
     It shares this process's standard error, where it draws the progress of a download and explains a failure.
     `meanwhile` is called during its start. Without `shows_progress`, the only start-up notices shown are warnings.
     `verbose` lowers the server's log level to info.
+
+    At its end, the server may store its weights for the next start. Ctrl-C or an exception from the block cancels that.
     """
     api_key = secrets.token_urlsafe()
     options = ["--parent-pid", str(os.getpid()), "--port", "0", "--slots", "1", "--no-ui"]
@@ -93,26 +95,40 @@ def private_server(
     options += ["--api-key", f"sha256:{hashlib.sha256(api_key.encode()).hexdigest()}"]  # `ps` shows the command
     options += ["--log-level", "info" if verbose else "warning", *arguments]
     is_ready = False
+    is_storing_weights = False
+    is_in_a_hurry = False
 
-    def show_notice(message: Message) -> None:
-        nonlocal is_ready
+    def on_message(message: Message) -> None:
+        nonlocal is_ready, is_storing_weights
         if message["event"] == ChildEvent.READY:
             is_ready = True  # later lines would land in the middle of an answer
         elif message["event"] == ChildEvent.NOTICE and not is_ready and (shows_progress or message["is_warning"]):
             console.note(message["text"])
+        elif message["event"] == ChildEvent.STORING_WEIGHTS:
+            is_storing_weights = True
+            if is_in_a_hurry:
+                server.process.terminate()
+            elif shows_progress:
+                console.note("storing the packed weights, so that the next start is quicker (Ctrl-C skips that)")
 
     def explain_hang() -> None:
         if is_ready and server.hang:  # the chat sees only a connection that ends
             console.note(f"dspark: the server has ended: {server.hang}")
 
     with exit_on_signals():
-        server = head_start.start_server(options, show_notice)
+        server = head_start.start_server(options, on_message)
         try:
             server.on_end = explain_hang
             meanwhile()
             ready_message = server.wait_ready() or exit_after_failed_start(server)
             yield ServerAccess(ready_message["url"], api_key, lambda: server.has_ended)
+            with suppress(KeyboardInterrupt):
+                server.drain(STOP_TIMEOUT_S)
+                server.wait(STOP_TIMEOUT_S)
         finally:
+            is_in_a_hurry = True
+            if is_storing_weights and not server.has_ended:
+                server.process.terminate()
             stop(server)
 
 

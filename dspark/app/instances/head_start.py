@@ -34,8 +34,8 @@ _waiting_workers: list[tuple[Child, Mapping[str, str]]] = []
 """The waiting worker, if there is one, with its environment."""
 
 
-def begin_server() -> None:
-    """Start a waiting server for `dspark run`, unless a server already runs that may answer instead.
+def begin_server(has_running_server: Callable[[], bool]) -> None:
+    """Start a waiting server for `dspark run`, and end it again if a server already runs that may answer instead.
 
     On Windows, a child may start only after `system.prepare_process`, which comes too late for this.
     """
@@ -44,9 +44,7 @@ def begin_server() -> None:
     with suppress(OSError):
         _waiting_servers.append(_spawn_server([ARGUMENTS_FOLLOW], subprocess.PIPE, lambda message: None))
         atexit.register(cancel)
-        from dspark.app.instances import registry  # only now, since the server would wait for this import
-
-        if registry.running():
+        if has_running_server():  # only now, since the new server would wait for this check's imports
             cancel()
 
 

@@ -46,6 +46,8 @@ class ChildEvent(StrEnum):
     """Whether the child `is_loading` a model, which may hold the GIL and so delay heartbeats."""
     STOPPING = "stopping"
     """The child takes no new requests, and will exit."""
+    STORING_WEIGHTS = "storing_weights"
+    """The child stores its packed weights for a later start, and then exits. A further SIGTERM makes it give up."""
     FAILURE = "failure"
     """The child exits for this `reason`. It may add that it `needs_torch`."""
     NOTICE = "notice"

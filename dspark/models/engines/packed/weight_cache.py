@@ -38,6 +38,8 @@ from dspark.models.files.stored_tensor import StoredTensor
 from dspark.models.files.target_source import TargetSource
 from dspark.models.files.weight_files import gguf_files
 from dspark.native.loader import FOLDER as NATIVE_FOLDER
+from dspark.process.children import link
+from dspark.process.children.signals import exit_on_signals
 from dspark.process.files import derived_cache
 from dspark.process.files.shared_files import put, put_bytes
 
@@ -147,10 +149,13 @@ class WeightCacheEntry:
         return weights
 
     def store(self, key: str, weights: Buffer, layouts: dict[str, MatrixLayout]) -> None:
-        """Store the weights in place of any earlier ones, unless the budget or the disk does not allow it."""
+        """Store the weights in place of any earlier ones, unless the budget or the disk does not allow it.
+
+        A termination signal raises SystemExit, and leaves no file.
+        """
         trailer = msgspec.json.encode(_Trailer(key, layouts))
         trailer += len(trailer).to_bytes(_LENGTH_BYTES, "little")
-        with suppress(OSError):
+        with suppress(OSError), exit_on_signals():
             if self._was_too_slow():
                 return
             self.path.unlink(missing_ok=True)
@@ -182,10 +187,11 @@ class WeightCacheEntry:
         size_bytes = len(weights) + len(trailer) + _CHECKSUM_BYTES
         if size_bytes > shutil.disk_usage(temporary.parent).free / _FREE_DISK_FACTOR:
             raise OSError("the disk is too full")
+        _evict(temporary.parent, self._budget_bytes - size_bytes)
+        link.send(link.ChildEvent.STORING_WEIGHTS)
         with open(temporary, "xb", opener=system.open_private) as file:
-            file.truncate(size_bytes)  # so that processes which write at once count each other's files in full
-            _evict(temporary.parent, self._budget_bytes)
             _write_with_checksum(file, weights, trailer)
+        _evict(temporary.parent, self._budget_bytes)  # another process may have stored an entry meanwhile
 
 
 def _write_with_checksum(file: BinaryIO, weights: memoryview, trailer: bytes) -> None:

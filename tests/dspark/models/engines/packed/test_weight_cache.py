@@ -207,6 +207,27 @@ def test_a_start_goes_on_without_storing(target, folder, monkeypatch, fault):
     assert not list(folder.glob("*"))
 
 
+def test_a_file_grows_only_by_writes_that_the_deadline_bounds(monkeypatch):
+    """Windows extends a file by writing zeros, which would take longer than `dspark run` lets its server live."""
+    sizes = []
+    monkeypatch.setattr(weight_cache, "_write_with_checksum", lambda file, *_: sizes.append(file.seek(0, os.SEEK_END)))
+    store("model")
+    assert sizes == [0]
+
+
+def test_writers_that_overlap_keep_the_budget(folder, monkeypatch):
+    write = weight_cache._write_with_checksum
+
+    def write_after_another(*arguments):
+        monkeypatch.setattr(weight_cache, "_write_with_checksum", write)
+        store("other", budget_bytes=1500)
+        write(*arguments)
+
+    monkeypatch.setattr(weight_cache, "_write_with_checksum", write_after_another)
+    store("model", budget_bytes=1500)
+    assert len(list(folder.iterdir())) == 1
+
+
 def test_a_slow_disk_is_tried_again_only_on_another_day(monkeypatch):
     with monkeypatch.context() as patch:
         patch.setattr(weight_cache, "MAX_WRITE_S", 0)
