@@ -225,3 +225,19 @@ def test_the_planner_learns_the_gpus_time_even_if_the_host_never_waits(packed_pa
             assert not (timings and core.model_runner._round.graph_count > graph_count)
             overlapped += timings if was_ahead else []
     assert {(timing.draft_s, timing.verify_s) for timing in overlapped if timing.depth} == {(100.0, 200.0)}
+
+
+def test_nan_in_one_request_spoils_neither_its_neighbour_nor_its_successor(hybrid):
+    prompts = [[1, 2, 3], [4, 5, 6]]
+    with FakeCuda():
+        rig = cuda_rig(hybrid, f"mtp:{hybrid}", slots=2, enable_prefix_caching=False)
+        wanted = [rig.answer(prompt, max_tokens=12, **PENALTIES).ids for prompt in prompts]
+        core = rig.engine.core
+        spoiled = rig.ask([7, 8, 9], max_tokens=50, **PENALTIES)
+        readers = [rig.ask(prompt, max_tokens=12, **PENALTIES) for prompt in prompts]
+        rig.turns(3)
+        sequence, _ = core.ahead.step.batch.decoding[0]
+        core.cache.kv_cache.recurrent.states[:, sequence.slot] = torch.nan
+        rig.finish(spoiled, *readers)
+    assert spoiled.finish == "error"
+    assert [reader.ids for reader in readers] == wanted
