@@ -65,6 +65,7 @@ class Server:
         request = SimpleNamespace(cache_salt=salt, speculate=False)
         one = SimpleNamespace(request=request, tokens=list(prompt), prompt_length=len(prompt), images=NO_IMAGES)
         one.max_hit_tokens = len(prompt) - 1
+        one.ahead_end = 0
         one.scores_prompt = one.only_scores = False
         self.cache.allocate(one)
         while self.cache.transfers.busy:
