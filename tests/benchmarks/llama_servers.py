@@ -8,6 +8,7 @@ import os
 import shutil
 import time
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -105,7 +106,7 @@ class PolledServer(ChildServer):
 
 
 class LlamaServer(PolledServer):
-    """A peer's server with one model file."""
+    """A peer's server with one model file. `version` is its build, once it has run and if it reports one."""
 
     def __init__(
         self, peer: Peer, model: Path, threads: int, capacity: ComparedCapacity, *, is_tuned: bool = False
@@ -115,6 +116,12 @@ class LlamaServer(PolledServer):
         command += [*peer.engine.arguments, *(peer.engine.tuned_arguments if is_tuned else ()), *peer.arguments]
         environment = _ENVIRONMENT | (_HUGE_PAGES_ENVIRONMENT if is_tuned else {})
         super().__init__(f"{peer.engine.name} with {model.name}", command, environment)
+        self.version = ""
+
+    def _wait(self) -> None:
+        super()._wait()
+        with suppress(RequestFailed):
+            self.version = str(call(self.url, "/props").get("build_info", ""))
 
     def _adapted(self, body: Body) -> Body:
         """Add the shortest sampler chain that gives the requested distribution.

@@ -30,7 +30,7 @@ def time_chats(fields: Fields, program: str | None) -> str:
         llama = LlamaServer(peer, open_target(EMBEDDED).path, os.process_cpu_count() or 1, ComparedCapacity(1, 1024))
         try:
             llama.start()
-            summaries.append(_time_answers(llama, LLAMA.engine, prompts))
+            summaries.append(_time_answers(llama, LLAMA.name, prompts))
         finally:
             llama.stop()
     return "; ".join(summaries)

@@ -78,7 +78,7 @@ def time_llama(fields: Fields, names: list[str], program: str) -> str:
     server.child.environment |= _ALL_LAYERS_ON_ONE_GPU | {"LLAMA_ARG_MAIN_GPU": gpu_index}
     try:
         server.start()
-        return _time_jobs(setting, server, LLAMA.engine, jobs)
+        return _time_jobs(setting, server, LLAMA.name, jobs)
     finally:
         setting.log(server.child.with_last_lines(f"({server.version}) has said"))
         server.stop()
