@@ -183,7 +183,8 @@ class PrefixCache:
         """Free the request's slot. With `keep`, its KV entries stay cached for later requests."""
         self.slots.index_running()
         slot = sequence.slot
-        if not self.transfers.is_blocked(slot):
+        # A request that decodes has its KV entries even if it is blocked, since only a copy of its state is pending.
+        if not self.transfers.is_blocked(slot) or sequence.decoding:
             self.pool.grow(slot, len(sequence.tokens))
         self.transfers.unblock(slot)
         _, text = self.running.pop(slot)
