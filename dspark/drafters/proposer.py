@@ -1,8 +1,8 @@
 """The interface of a drafter on a GPU, which vLLM calls a proposer. It runs in the target's round, or in a worker.
 
-A *chain* is one request's drafts. It follows the *anchor*, which is the last committed token. The drafter's KV entries
-are the last of `PagedKVCache.networks`. In the round, they follow the target's block tables. So they are written for
-every request, also while it takes no drafts, since a later request may share its pages.
+A *chain* is one request's drafts. It follows the anchor. The drafter's KV entries are the last of
+`PagedKVCache.networks`. In the round, they follow the target's block tables. So they are written for every request,
+also while it takes no drafts, since a later request may share its pages.
 
 Nothing here can change a text. A drafter's errors only cost acceptance.
 """

@@ -1,8 +1,8 @@
 """The CPU drafter for DSpark and DFlash, which compute all draft positions of a request (a *block*) in one pass.
 
-The network reads the target's hidden states (*taps*). Its pass gives *base logits*, which do not depend on the sampled
-drafts. DSpark's Markov head then adds a bigram bias for the token that was sampled at the previous position, so the
-logits are finished left to right. Its confidence head estimates whether each draft will be accepted.
+The network reads taps. Its pass gives *base logits*, which do not depend on the sampled drafts. DSpark's Markov head
+then adds a bigram bias for the token that was sampled at the previous position, so the logits are finished left to
+right. Its confidence head estimates whether each draft will be accepted.
 
 As in prompt lookup, the token that followed the last n-gram earlier in the text gets a logit bonus (`history`). The
 bonus is large for a nearly greedy request, and small for a sampled one, which repeats itself less. The drafter's

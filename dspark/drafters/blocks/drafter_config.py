@@ -1,9 +1,9 @@
 """Parses and validates the config.json of a DSpark or DFlash drafter.
 
-Both read hidden states of the target (*taps*), and draft a *block* of tokens in one pass, from the last committed token
-(the *anchor*) and mask tokens. DSpark adds a *Markov head*, a low-rank bigram bias W2 @ W1[previous token], and a
-*confidence head* that estimates acceptance. `on_torch/drafter.py` has the formulas. `drafter_layouts` first converts
-each trainer's format to the fields of the published `Qwen3DSparkModel` checkpoints, which are the *native layout*.
+Both read hidden states of the target (*taps*), and draft a *block* of tokens in one pass, from the anchor and mask
+tokens. DSpark adds a *Markov head*, a low-rank bigram bias W2 @ W1[previous token], and a *confidence head* that
+estimates acceptance. `on_torch/drafter.py` has the formulas. `drafter_layouts` first converts each trainer's format to
+the fields of the published `Qwen3DSparkModel` checkpoints, which are the *native layout*.
 
 A misread field does not crash a drafter, but can halve its acceptance rate. So anything ambiguous is
 refused with the field's name, and so is every field that `known_fields` does not list.

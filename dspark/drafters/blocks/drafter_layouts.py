@@ -1,8 +1,8 @@
 """Converts each trainer's format of a drafter's config.json to the native format, as `Qwen3DSparkModel` has it.
 
-DSpark and DFlash drafters read the target's hidden states (*taps*), and draft a *block* of tokens that starts at the
-last committed token (the *anchor*). DSpark adds a *Markov head*, which biases each draft's logits by the token before.
-Speculators, SpecForge, DeepSpec, TorchSpec and Z Lab's code train them.
+DSpark and DFlash drafters read taps, and draft a *block* of tokens that starts at the anchor. DSpark adds a *Markov
+head*, which biases each draft's logits by the token before. Speculators, SpecForge, DeepSpec, TorchSpec and Z Lab's
+code train them.
 
 To add a *layout* (format), write a converter and list it in `LAYOUTS` or `_ARCHITECTURES`. Tensor names never differ.
 A misread field causes no error, only a low acceptance rate, so each converter states its exact rules.

@@ -1,8 +1,8 @@
 """The drafter kind `dspark`: a safetensors checkpoint of a dense DSpark drafter, from any training tool.
 
-Such a drafter reads the target's hidden states (*taps*), and computes a whole block of drafts in one pass. This module
-implements `kind.DrafterKind`, which describes the methods. It recognises a checkpoint, describes it to the verifier,
-and loads it in a worker. HELLO is the handshake between the two, and `where` is a drafter's path or hub name.
+Such a drafter reads taps, and computes a whole block of drafts in one pass. This module implements `kind.DrafterKind`,
+which describes the methods. It recognises a checkpoint, describes it to the verifier, and loads it in a worker. HELLO
+is the handshake between the two, and `where` is a drafter's path or hub name.
 """
 
 import math

@@ -1,13 +1,12 @@
 """The network of DSpark and DFlash drafters on the packed engine, which is dspark's C code for CPUs.
 
-It replaces torch's `DrafterNetwork`, whose module explains the architecture. It turns the target's hidden states (taps)
-into KV entries, computes all draft positions (a block) in one pass, and applies the Markov head or DFlash 2's
-selector for each draft.
+It replaces torch's `DrafterNetwork`, whose module explains the architecture. It turns taps into KV entries, computes
+all draft positions (a block) in one pass, and applies the Markov head or DFlash 2's selector for each draft.
 
 Matrices in floats are quantised to 8 bits while they load. That changes the acceptance rate a little, but not
 the output, because the verifier receives the distribution that each draft was actually sampled from.
 
-A *slot* is one request's part of the KV cache. *Base logits* are the pass's logits, before the Markov head's bias.
+*Base logits* are the pass's logits, before the Markov head's bias.
 """
 
 import ctypes

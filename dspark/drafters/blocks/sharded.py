@@ -5,7 +5,7 @@ talks to the verifier and samples. It broadcasts each call of the network as a `
 each draft position it sends the tokens so far, and merges every rank's top logits, with ties going to the lowest id.
 
 A *slot* holds one request's context, which is hidden states of the target (*taps*). A *block* is the draft positions
-that one pass computes after the *anchor*, the last committed token. `network.py` describes the methods.
+that one pass computes after the anchor. `network.py` describes the methods.
 """
 
 from collections.abc import Sequence

@@ -2,7 +2,7 @@
 
 This module implements `dspark.drafters.kind.DrafterKind`, which describes the methods. The drafter's name (`where`) is
 the target's. The verifier downloads none of its weights, and a worker only the files that hold them. The drafter reads
-the target's hidden states (*taps*), and computes a *block* of drafts in one pass.
+taps, and computes a *block* of drafts in one pass.
 """
 
 import logging

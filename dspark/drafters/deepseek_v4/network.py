@@ -1,7 +1,7 @@
 """The DSpark drafter of DeepSeek-V4 and V4.1, for a whole batch at once.
 
-Its context is the target's hidden states (taps). One pass of its layers (stages) over the last committed token (the
-anchor) and noise tokens computes a block of draft positions. W2 W1[prev] is the Markov head's low-rank bigram bias.
+Its context is taps. One pass of its layers (stages) over the last committed token (the anchor) and noise tokens
+computes a block of draft positions. W2 W1[prev] is the Markov head's low-rank bigram bias.
 
     context  c = main_norm(main_proj(taps))             every stage caches a key of c for a sliding window
     block    [anchor, noise, ...] at n, n + 1, ...      every row sees the same context and the whole block

@@ -2,8 +2,7 @@
 
 The head projects a token's embedding together with the previous hidden state ("join"), and applies one decoder layer.
 
-A *segment* is one request's new tokens, and a *slot* is its part of the KV cache. In a model with several residual
-*streams*, a *mixer* combines them for the LM head. `network.py` describes the methods.
+In a model with several residual *streams*, a *mixer* combines them for the LM head. `network.py` describes the methods.
 """
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence

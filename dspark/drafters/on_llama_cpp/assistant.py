@@ -1,10 +1,10 @@
 """Drafts with Gemma 4's *assistant*, the small drafter that Google publishes with the model, on llama.cpp.
 
 It attends to the target's KV cache, so it must run in the target's process. For each request, it stores only the
-target's last hidden state (*tap*). All drafts of a round are computed at the position of the last committed token (the
-*anchor*), and attend only to committed tokens.
+target's last hidden state (*tap*). All drafts of a round are computed at the position of the anchor, and attend only to
+committed tokens.
 
-`dspark.drafters.kind.HostDrafter` describes the methods. A *slot* holds one request, and a *chain* is its drafts.
+`dspark.drafters.kind.HostDrafter` describes the methods. A *chain* is a request's drafts.
 """
 
 from collections.abc import Hashable, Iterator, Sequence

@@ -3,7 +3,7 @@
 The target's hidden states (taps) become the drafter's keys and values. One pass over the last committed token (the
 anchor) and some mask tokens then gives the logits of a whole block of drafts.
 
-`dspark.drafters.kind` describes the methods. A *slot* holds one request, and a *chain* is its drafts in a round.
+`dspark.drafters.kind` describes the methods. A *chain* is a request's drafts in a round.
 """
 
 from collections.abc import Hashable, Iterator, Sequence

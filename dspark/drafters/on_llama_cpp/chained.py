@@ -1,9 +1,9 @@
 """MTP heads and EAGLE-3 on llama.cpp: the drafters that have a KV cache and take one pass for each draft.
 
-Both pair the target's hidden states (taps) at position p with the token at p + 1, so both are an `MtpNetwork` under an
-`MtpDrafter`. A round's first pass ends with the last committed token (the anchor).
+Both pair taps at position p with the token at p + 1, so both are an `MtpNetwork` under an `MtpDrafter`. A round's first
+pass ends with the last committed token (the anchor).
 
-A *slot* holds one request, as one llama.cpp sequence. `dspark.drafters.mtp.network` describes the networks' methods.
+A slot is one llama.cpp sequence. `dspark.drafters.mtp.network` describes the networks' methods.
 """
 
 from collections.abc import Hashable, Sequence

@@ -1,8 +1,8 @@
 """Describes a drafter that llama.cpp can run from its GGUF's header, without loading llama.cpp.
 
-The server needs this to plan memory and to know which of the target's hidden states (*taps*) the drafter reads. An MTP
-head, Gemma 4's *assistant* and EAGLE-3 take one pass for each draft. DSpark and DFlash compute all drafts in one pass.
-In this file, `blocks` are the GGUF's layers `blk.N`.
+The server needs this to plan memory and to know which taps the drafter reads. An MTP head, Gemma 4's *assistant* and
+EAGLE-3 take one pass for each draft. DSpark and DFlash compute all drafts in one pass. In this file, `blocks` are the
+GGUF's layers `blk.N`.
 """
 
 import re

@@ -1,8 +1,8 @@
 """The drafter kind for llama.cpp's GGUF drafters: MTP heads, Gemma 4's assistant, EAGLE-3, DSpark and DFlash.
 
 This module implements `dspark.drafters.kind.DrafterKind`, for any `method`, since a GGUF says what it holds. A drafter
-runs either in a worker, or *beside* a llama.cpp target in the server's process. It reads the target's hidden states
-(*taps*). A *companion* is a drafter's GGUF that is published next to the model's.
+runs either in a worker, or *beside* a llama.cpp target in the server's process. It reads taps. A *companion* is a
+drafter's GGUF that is published next to the model's.
 
 A worker on a CPU computes DSpark and DFlash on dspark's packed engine (`on_packed`), and llama.cpp computes the rest.
 Qwen's MTP heads also belong to the kind `mtp`. They have the same identity in both kinds, so the server and its worker

@@ -1,8 +1,8 @@
 """Estimates the memory of a drafter on llama.cpp, places its weights on a device, and loads it.
 
 A drafter runs in a process of its own, or *beside* the target in the server. It is *inside* the target if its weights
-are in the target's GGUF, and it *borrows* the target's embedding and LM head if its file has none. A *slot* holds one
-request, and a *cell* is the KV entry of one position. The *assistant* is Gemma 4's drafter.
+are in the target's GGUF, and it *borrows* the target's embedding and LM head if its file has none. A *cell* is the KV
+entry of one position. The *assistant* is Gemma 4's drafter.
 """
 
 import re

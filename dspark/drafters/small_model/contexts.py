@@ -1,6 +1,6 @@
 """The KV cache and the prefix cache of a draft model.
 
-- A *slot* holds one running request, and its *context* is that request's committed text.
+- A slot's *context* is its request's committed text.
 - A *line* is one sequence in the model's KV cache, with the tokens that it was computed for: committed, drafted or only
   guessed. A context's *backlog* is the tokens that its line still lacks.
 - A *scope* is the set of requests that may share prefixes.

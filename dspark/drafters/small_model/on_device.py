@@ -3,8 +3,8 @@
 The host cannot see when the drafts become unlikely, so all passes of a round run, and it drops unlikely drafts
 afterwards.
 
-`dspark.drafters.kind.DeviceDrafter` describes the methods. A *chain* is one request's drafts, and starts at its last
-committed token (the *anchor*). A *line* is one sequence in the KV cache, and so a slot for the proposer.
+`dspark.drafters.kind.DeviceDrafter` describes the methods. A *chain* is one request's drafts, and starts at its anchor.
+A *line* is one sequence in the KV cache, and so a slot for the proposer.
 """
 
 from collections.abc import Sequence

@@ -8,8 +8,8 @@ answers, so a pass that looks ahead for one draft is also the first pass of the 
 The number of passes for a draft depends on its text (`has_constant_pass_time` is false). With rejection sampling, only
 the last draft of a round is then sampled, after all passes, so that the time does not depend on a sampled token.
 
-`dspark.drafters.kind.HostDrafter` describes the methods. A *slot* holds one request, a *chain* is its drafts in a
-round, and a *shortlist* is the part of the vocabulary for which logits are computed.
+`dspark.drafters.kind.HostDrafter` describes the methods. A *chain* is a request's drafts in a round.
+A *shortlist* is the part of the vocabulary for which logits are computed.
 """
 
 from collections.abc import Generator, Hashable, Iterator, Sequence

@@ -18,9 +18,9 @@ and in tests it may be a simulator with a virtual clock. Several ranks look like
 has the drafter on its GPU, ASK only plans the numbers of drafts, which VERIFY then draws. COLLECT may first
 launch the next step (see `step_ahead`), whose ASK then leads straight to its COLLECT.
 
-Prefill chunks and decoding requests share the forward pass. A decoding request contributes its *anchor*, which is its
-last committed token, and its drafts. Without drafts (no worker, a discarded round, no budget left, a depth of 0) it
-contributes only its anchor, and samples from the target.
+Prefill chunks and decoding requests share the forward pass. A decoding request contributes its anchor, and its drafts.
+Without drafts (no worker, a discarded round, no budget left, a depth of 0) it contributes only its anchor, and samples
+from the target.
 
 Invariants:
 

@@ -3,8 +3,8 @@
 Nothing here changes the text of a request. The engine's COMMIT stage applies the outcomes, and `engine` describes the
 other stages.
 
-A *proposal* is a request's draft tokens, which follow its *anchor*, the last committed token. *Laps* are the seconds of
-each phase of the step, by name. The stages' names are in capitals.
+ *Laps* are the seconds of each phase of the step, by
+name. The stages' names are in capitals.
 """
 
 from collections import Counter, abc

@@ -5,8 +5,6 @@
 - *context rows*, with the slot and the position of each committed token whose `taps` (the target's hidden states) are
   not yet in the KV cache;
 - *records*, one for each request of the round.
-
-A *slot* is one request's part of the KV cache. A draft's *confidence* is the estimated chance that it is accepted.
 """
 
 from typing import Any

@@ -1,7 +1,7 @@
 """The base class of torch networks that compute all draft positions of a request (a block) in one forward pass.
 
-DSpark and DFlash are such networks. Their context is the target's hidden states (taps), and a block starts at the last
-committed token (the anchor). A *slot* is one request's part of the KV cache, which is called `memory` here.
+DSpark and DFlash are such networks. Their context is taps, and a block starts at the last committed token (the anchor).
+A *slot* is one request's part of the KV cache, which is called `memory` here.
 
 The abstract methods work on a whole batch. None reads a tensor on the host or has a data-dependent shape, so they can
 be captured in a CUDA graph. The remaining methods adapt them to `BlockNetwork`, for the sampler on a CPU.

@@ -1,8 +1,8 @@
 """The DSpark drafter's network on torch.
 
-Its context is the target's hidden states (taps). One forward pass over the last committed token (the anchor) and mask
-tokens computes a whole block of draft positions. A Markov head then adds a low-rank bigram bias to each position's
-logits, left to right, as the drafts are sampled. A confidence head predicts whether each draft will be accepted.
+Its context is taps. One forward pass over the last committed token (the anchor) and mask tokens computes a whole block
+of draft positions. A Markov head then adds a low-rank bigram bias to each position's logits, left to right, as the
+drafts are sampled. A confidence head predicts whether each draft will be accepted.
 
     context  H = hidden_norm(fc(taps))                                one row per committed position below the anchor
     block    [anchor, mask, mask, ...] at positions n, n+1, ...       the anchor sits at its own true position

@@ -1,7 +1,7 @@
 """Divides the attention of a pass among the GPU's programs. The division changes no bit of the result.
 
-A *segment* is one request's new tokens, and a *tile* is as many of them as one program attends for. A *span* is a fixed
-range of key positions. A *work item* is a tile with a range of keys, and runs once for each KV head.
+A *tile* is as many tokens of a segment as one program attends for. A *span* is a fixed range of key positions.
+A *work item* is a tile with a range of keys, and runs once for each KV head.
 
 A tile usually is one work item. But a few decoding requests would leave most of the GPU idle, and one long context
 would hold up all others. Such a tile is *split*: each span is a work item, which writes a partial result (a *part*)

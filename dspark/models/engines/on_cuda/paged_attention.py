@@ -1,6 +1,6 @@
 """Attention over the paged KV cache, and the reference of the engine's operators in plain torch.
 
-A *slot* is one request's part of the KV cache, and its *block table* lists its pages.
+A slot's *block table* lists its pages.
 """
 
 import math

@@ -1,7 +1,6 @@
 """The tokens of a pass over the paged KV cache: the host stages them, and the pass reads them at fixed addresses.
 
 So one CUDA graph serves every batch that is padded to its number of tokens, whatever its requests and their lengths.
-A *segment* is one request's new tokens, and a *slot* is its part of the KV cache.
 """
 
 from collections.abc import Sequence

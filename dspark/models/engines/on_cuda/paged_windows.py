@@ -1,8 +1,8 @@
 """The pages of the layers with a sliding window, which are kept only while a window covers them.
 
-A *slot* is one request's part of the KV cache, and a *page* is one of `PagedKVCache`, which lasts as long as its text.
-A *window page* has the same positions for the sliding-window layers. It comes from a pool of its own, and is *attached*
-to its page. So slots that share a page share its window page too, and a pass derives its block tables for these layers.
+A *page* is one of `PagedKVCache`, which lasts as long as its text. A *window page* has the same positions for the
+sliding-window layers. It comes from a pool of its own, and is *attached* to its page. So slots that share a page share
+its window page too, and a pass derives its block tables for these layers.
 
 A slot *holds* the pages of its window, and of the positions that it can be rolled back by. A window page that no slot
 holds is *idle*. It stays attached until the pool needs it, so that restoring a window which is in use copies nothing.

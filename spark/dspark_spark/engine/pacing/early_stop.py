@@ -1,8 +1,8 @@
 """Shortens a round's proposals to the drafts that are worth verifying, when depths are adaptive.
 
-A *proposal* is the draft tokens of one request in one round. With each draft, the worker sends a *confidence*: its
-estimate, made before the draw, that the draft is accepted if all before it are. A stopping rule runs over the
-confidences. The drafts after the stop are dropped unread, and the next round draws with new random numbers.
+With each draft, the worker sends a *confidence*: its estimate, made before the draw, that the draft is accepted if all
+before it are. A stopping rule runs over the confidences. The drafts after the stop are dropped unread, and the next
+round draws with new random numbers.
 
 Invariants, which keep rejection sampling (`Lane.RATIO`) exact (see `dspark.sampling.stopping_rules`):
 
