@@ -1,7 +1,7 @@
 """The interface between a `BlockDrafter` and its network, on any engine.
 
-The network's inputs are the taps of the committed tokens. One pass gives each request a *block*: the outputs at all its draft
-positions. Those may be arrays of any type, because only the network reads them.
+The network's inputs are the taps of the committed tokens. One pass gives each request a *block*: the outputs at all
+its draft positions. Those may be arrays of any type, because only the network reads them.
 """
 
 from collections.abc import Sequence
