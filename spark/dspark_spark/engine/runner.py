@@ -339,9 +339,8 @@ class EngineRunner:
         work = estimate_work(self.core.current_step.batch)
         self._watchdog.expected_s = self._expected_times.predict_pass_s(work)
         started_ns = time.perf_counter_ns()
-        if self.core.stage is StepStage.VERIFY:  # otherwise the step was launched ahead
-            output = self._run_stage(())
-        if self.core.stage is StepStage.COLLECT:
+        is_launched = self.core.stage is StepStage.COLLECT
+        if is_launched or (output := self._run_stage(())).stage is StepStage.COLLECT:
             self._publish(in_round=True)
             output = self._run_stage(())
         duration_s = (time.perf_counter_ns() - started_ns) / 1e9

@@ -386,15 +386,13 @@ def test_a_retry_after_of_a_day_ends_the_run(run, server):
         run(make_line("a", status=429))
 
 
-@pytest.mark.parametrize("max_threads", [0, 2])
+@pytest.mark.parametrize("max_threads", [0, 1])
 def test_a_limit_on_threads_lowers_the_requests_in_flight(run, output, monkeypatch, max_threads):
     start = threading.Thread.start
-    attempts = []
 
     def start_within_limit(thread):
         if thread.name == "dspark-batch":
-            attempts.append(thread)
-            if len(attempts) % 3 == 0 or not max_threads:
+            if len(thread._target.__self__.in_flight) >= max_threads:
                 raise RuntimeError("can't start new thread")
         start(thread)
 

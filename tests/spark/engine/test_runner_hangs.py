@@ -24,6 +24,7 @@ def release():
 def runner(monkeypatch):
     monkeypatch.setattr(progress, "TICK_S", 0.02)
     core = mock.MagicMock(settings=EngineSettings(), model=object(), planner=None, link=None)
+    core.ahead.step = None
     core.shut_down.return_value = StageOutput()
     started = EngineRunner(core, mock.Mock())
     started.step = lambda: time.sleep(0.001) or True
