@@ -173,19 +173,19 @@ def test_vllm_learns_of_a_drafter_that_would_read_zeros(tail, width, declared):
     assert config.sliding_window == declared
 
 
-def measure_memory(*options):
-    command = [sys.executable, "-P", "-m", "dspark.cli", "bench", "vllm-memory", "--json", *options]
+def measure_memory(requests, tokens):
+    command = [sys.executable, "-m", "tests.plugin.tail_memory", str(requests), str(tokens)]
     return json.loads(subprocess.run(command, stdout=subprocess.PIPE, check=True).stdout)
 
 
 @pytest.mark.expensive
 def test_a_prompt_beyond_the_window_gets_drafts_and_downloads_only_its_tail():
-    found = measure_memory("--requests", "1", "--tokens", "1000")
+    found = measure_memory(requests=1, tokens=1000)
     all_taps_mib = 1000 * 2 * V41.tap_width / 2**20
     assert 0 < found["downloaded_mib"] < all_taps_mib / 4
 
 
 @pytest.mark.slow
 def test_four_requests_of_300_000_tokens_take_under_64_mib():
-    found = measure_memory()
+    found = measure_memory(requests=4, tokens=300_000)
     assert 30 < found["pinned_mib"] + found["taps_mib"] < found["host_mib"] < 64

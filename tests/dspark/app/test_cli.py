@@ -38,7 +38,7 @@ COMMANDS = [
     ["keys"],
     ["bench"],
     ["bench", "spec"],
-    ["bench", "wire"],
+    ["bench", "ranks"],
     ["bench", "perplexity"],
 ]
 
