@@ -391,9 +391,8 @@ def test_a_limit_on_threads_lowers_the_requests_in_flight(run, output, monkeypat
     start = threading.Thread.start
 
     def start_within_limit(thread):
-        if thread.name == "dspark-batch":
-            if len(thread._target.__self__.in_flight) >= max_threads:
-                raise RuntimeError("can't start new thread")
+        if thread.name == "dspark-batch" and len(thread._target.__self__.in_flight) >= max_threads:
+            raise RuntimeError("can't start new thread")
         start(thread)
 
     monkeypatch.setattr(threading.Thread, "start", start_within_limit)
