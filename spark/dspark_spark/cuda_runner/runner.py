@@ -250,7 +250,7 @@ class CudaRunner:
 
     def _reserve_ahead(self, batch: ForwardBatch, pending_drafts: dict[int, int]) -> SegmentArrays:
         segments = [
-            Segment(sequence.slot, len(sequence.tokens), (PENDING_ANCHOR, *(proposal.tokens if proposal else ())))
+            Segment(sequence.slot, sequence.computed + 1, (PENDING_ANCHOR, *(proposal.tokens if proposal else ())))
             for sequence, proposal in batch.decoding
         ]
         draft_counts = np.array([pending_drafts[segment.slot] for segment in segments])

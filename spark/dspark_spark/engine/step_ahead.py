@@ -20,7 +20,6 @@ from collections.abc import Callable
 
 from dspark.process.hardware.device_health import is_out_of_memory
 from dspark_proto import Lane
-from dspark_spark.engine.batch import count_decode_rows
 from dspark_spark.engine.draft_rounds import DraftRounds, PlannedRound
 from dspark_spark.engine.model_runner import ModelRunner
 from dspark_spark.engine.sequence import Sequence
@@ -59,7 +58,7 @@ class StepAhead:
         It has to unless `current` decodes exactly the requests that are `ready` to run, and none is arriving. One that
         has become blocked waits for a copy of its state, which another step would overwrite.
         """
-        if set(map(id, ready)) != {id(sequence) for sequence, _ in current.batch.decoding} or has_arrivals():
+        if {each.slot for each in ready} != {each.slot for each, _ in current.batch.decoding} or has_arrivals():
             return
         if not self._model_runner.can_launch_after(current):
             return
@@ -75,9 +74,8 @@ class StepAhead:
             return
         step.follows = None  # or each step would keep all earlier ones alive
         current.is_timed &= step.is_timed  # a capture for `step` has taken its time out of `current`
-        pending_drafts = current.batch.count_drafts()
-        for sequence, proposal in step.batch.decoding:
-            sequence.ahead_end = len(sequence.tokens) + pending_drafts[sequence.slot] + count_decode_rows(proposal)
+        for sequence, _ in step.batch.decoding:
+            sequence.ahead_end = sequence.computed + 1 + self._max_tokens
         self.step = step
         self._planned = planned
 
@@ -127,7 +125,7 @@ class StepAhead:
             if room_tokens < 0 or (self._has_fixed_depths and self._needs_exact_depth(sequence, draft_count)):
                 return None
             # The text may overshoot `max_tokens`, where it is cut, but not the context.
-            context_tokens = sequence.context_limit - len(sequence.tokens) - draft_count - 2
+            context_tokens = sequence.context_limit - sequence.computed - draft_count - 3
             if (tokens_left := sequence.text.remaining) > 1:
                 continuing.append(sequence)
                 max_depths[sequence.slot] = max(0, min(room_tokens, context_tokens, tokens_left - 2))
