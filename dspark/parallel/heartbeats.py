@@ -4,6 +4,7 @@ A *group* is the ranks that share one model, and it ends as a whole. A rank send
 last line that says why the group ends. Rank 0 passes that line on, so that every rank's log names the rank at fault.
 """
 
+import math
 import selectors
 import threading
 from collections.abc import Callable
@@ -115,6 +116,7 @@ class Heartbeats:
     def _watch(self) -> None:
         next_beat_s = 0.0
         now_s = self._began_s
+        resumed_s = -math.inf  # the end of this process's last pause, in which it has launched no collective
         with self._system.selector() as selector:
             for connection in self._connections:
                 selector.register(connection.socket, selectors.EVENT_READ, (connection, bytearray()))
@@ -124,6 +126,7 @@ class Heartbeats:
                 now_s = self._system.now_s()
                 if now_s - previous_s > _MAX_ITERATION_S:
                     self._discount_pause(now_s - previous_s - _MAX_ITERATION_S, now_s)
+                    resumed_s = now_s
                 if now_s >= next_beat_s:
                     self._send(_DRAINING_BEAT if self.draining else _BEAT)
                     next_beat_s = now_s + _BEAT_INTERVAL_S
@@ -134,7 +137,8 @@ class Heartbeats:
                 for rank, last_heard_s in self._heard.items():
                     if now_s - last_heard_s > max_silence_s:
                         self.end_for_silence(rank, max_silence_s)
-                if (computing_since_s := self.computing) is not None and now_s - computing_since_s > silence_s:
+                computing_since_s = self.computing
+                if computing_since_s is not None and now_s - max(computing_since_s, resumed_s) > silence_s:
                     self.end(
                         f"a collective did not end within {silence_s:g} s, though all ranks live: a GPU or a link hangs"
                     )

@@ -16,6 +16,7 @@ from dspark_spark.engine.target_tasks import outlast_idle_silence
 from dspark_spark.ranks.group_target import GroupTarget
 from dspark_spark.stages import messages
 from dspark_spark.stages.relay import StageRelay
+from tests.support.processes import wait_until
 
 STEP_DEADLINE_S = 8
 
@@ -43,6 +44,20 @@ def test_the_time_in_which_this_process_was_stopped_is_nobodys_silence(clock):
     with group_with_a_silent_stage() as group:
         clock[0] = 3600
         assert not group.heartbeats.ended.wait(0.5)
+
+
+def test_the_time_in_which_this_process_was_stopped_is_no_hang_of_a_gpu(clock, monkeypatch):
+    with group_with_a_silent_stage() as group:
+        heartbeats = group.heartbeats
+        heartbeats.idle_silence_s = math.inf
+        heartbeats.computing = 0.0
+        clock[0] = 3600
+        assert not heartbeats.ended.wait(0.5)
+        wait_until(lambda: heartbeats.measure_silence_s(1) < STEP_DEADLINE_S)  # it has noticed the pause
+        monkeypatch.setattr("dspark.parallel.heartbeats._MAX_ITERATION_S", 1000)
+        clock[0] += STEP_DEADLINE_S + 1
+        assert heartbeats.ended.wait(60)
+        assert "a collective did not end" in heartbeats.reason
 
 
 def test_an_idle_group_outlasts_two_minutes_of_silence_but_not_three(clock, monkeypatch):
