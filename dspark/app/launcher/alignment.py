@@ -87,7 +87,10 @@ def _describe_context_change(changes: ClusterChanges, routed_replicas: Sequence[
         match.runner.replica.service.max_context and not match.replica.service.max_context for match in matches
     )
     if len(routed_replicas) > 1 and (is_changing or is_limit_removed):
-        return ["the contexts may differ while the rollout lasts, so one prompt may fit only some replicas"]
+        groups = " and ".join(dict.fromkeys(replica.service.name for replica in routed_replicas))
+        return [
+            f"the contexts of {groups} may differ while the rollout lasts, so one prompt may fit only some replicas"
+        ]
     return []
 
 

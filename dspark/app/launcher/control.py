@@ -156,7 +156,8 @@ class ClusterControl:
         roles: dict[str, list[str]] = self.folder.record()["roles"] | {state.LAUNCHER: []}
         selected_roles = [name for name, aliases in roles.items() if role in (None, name, *aliases)]
         if not selected_roles:
-            raise UserError(f"no role is named {role}: use {', '.join(roles)}")
+            names = {name for known_role, aliases in roles.items() for name in (known_role, *aliases)}
+            raise UserError(f"no role is named {role}: use {', '.join(sorted(names))}")
         has_prefix = len(selected_roles) > 1
         files = {self.folder.log(name, previous): f"[{name}] " if has_prefix else "" for name in selected_roles}
         if previous and not any(file.exists() for file in files):

@@ -30,6 +30,7 @@ from dspark.app.launcher import protocol
 from dspark.app.launcher.cluster import LENDER, PRIVATE_FILES, SPARK, VLLM, WORKER
 from dspark.app.launcher.probes import read_plaintext_key
 from dspark.app.launcher.start_checks import (
+    EMBEDDER_WITH_DRAFTER,
     NO_SUCH_FILE,
     ModelRequirements,
     check_generation_config,
@@ -157,6 +158,8 @@ def _inspect_service(questions: Facts, salt: str) -> Facts:
         return {"drafters": {}, "keys": keys, "options": _facts_or_error(_check_rpc_support)}
     target_arguments = [questions[key] for key in ("target", "kind", "ranks", "whole", "demands")]
     target = _facts_or_error(_inspect_target, *target_arguments)
+    if target.get("is_embedding_model") and (questions["drafters"] or questions.get("chooses")):
+        return {"target": target, "drafters": {}, "keys": keys, "options": {"error": EMBEDDER_WITH_DRAFTER}}
     drafters = _inspect_drafters(questions)
     facts = {"target": target, "drafters": drafters, "keys": keys}
     if not any("error" in result for result in (target, *drafters.values())):
@@ -283,15 +286,15 @@ def _inspect_target(
         admission.admit(steps.describe(located, options), MemoryAmount(ranks * ram_bytes, ranks * vram_bytes))
     source = located.download()
     if is_embedding_model:
-        weight_bytes = _embedding_weight_bytes(source, options)
+        model_facts = _inspect_embedding_model(source, options)
     else:
-        weight_bytes = _weight_bytes(lambda options: register.choose(source, options).footprint(), requirements)
+        model_facts = _weight_bytes(lambda options: register.choose(source, options).footprint(), requirements)
     return {
         "digest": source.identity(),
         "model_identity": _identify(source),
         "name": source.name,
         "is_embedding_model": is_embedding_model,
-        **weight_bytes,
+        **model_facts,
         **_sharding_error(source, ranks // options.pipeline_stages, "ranks"),
     }
 
@@ -316,12 +319,16 @@ def _weight_bytes(footprint: Callable[[ModelEngineOptions], Footprint], requirem
     return {}
 
 
-def _embedding_weight_bytes(source: TargetSource, options: ModelEngineOptions) -> Facts:
-    """Return the same as `_weight_bytes` for an embedding model or a reranker."""
+def _inspect_embedding_model(source: TargetSource, options: ModelEngineOptions) -> Facts:
+    """Return what an embedding model or a reranker computes, and the size of its weights as `_weight_bytes` does."""
     with suppress(UserError):  # the check of the options says why no engine takes them
         unquantized_options = replace(options, quantization="none")
         model = register.choose_embedding_model(source, unquantized_options, DEFAULT_EMBEDDING_CONTEXT_TOKENS)
-        return {"bytes": 0 if model.gpus else model.weight_bytes}
+        return {
+            "bytes": 0 if model.gpus else model.weight_bytes,
+            "is_cross_encoder": model.is_cross_encoder,
+            "pooling": model.pooling,
+        }
     return {}
 
 

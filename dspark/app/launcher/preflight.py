@@ -7,6 +7,7 @@ user, and a *layout*: the cluster with each host's address and folders (its *sit
 
 import asyncio
 import ipaddress
+import itertools
 import secrets
 import time
 from collections.abc import Collection, Iterator, Mapping
@@ -261,16 +262,14 @@ class Preflight:
             self._add_row(self._cluster.routed_replicas[0].ranks[0], "router", text, WARN)
 
     def _require_one_kind(self, replicas: list[ReplicaSpec]) -> None:
-        """Fail if a model's name stands for a language model, and also for an embedder or a cross-encoder."""
-        replica_by_kind: dict[bool | None, ReplicaSpec] = {}  # vLLM's groups and older hosts do not tell
-        for replica in replicas:
-            facts = self._facts.of_target(replica.service, replica.ranks[0])
-            replica_by_kind.setdefault(facts.get("is_embedding_model"), replica)
-        if (embedder := replica_by_kind.get(True)) and (generator := replica_by_kind.get(False)):
-            name = offers.RouterOffer.of(self._cluster, embedder).names[0]
-            problem = f"{embedder.service.name} generates no text and {generator.service.name} does"
-            remedy = "give each model's groups their own `served_model_name`, and none at the top of the file"
-            self._add_row(embedder.ranks[0], "router", f"{problem}, but both are named {name}: {remedy}", FAIL)
+        """Fail if a model's name stands for replicas that have different routes, or give different vectors."""
+        targets = [(replica, self._facts.of_target(replica.service, replica.ranks[0])) for replica in replicas]
+        for (first, first_facts), (second, second_facts) in itertools.combinations(targets, 2):
+            if problem := _describe_unlike_outputs(first.service, first_facts, second.service, second_facts):
+                name = offers.RouterOffer.of(self._cluster, first).names[0]
+                remedy = "give each model's groups their own `served_model_name`, and none at the top of the file"
+                self._add_row(first.ranks[0], "router", f"{problem}, but both are named {name}: {remedy}", FAIL)
+                return
 
     def _compare_replicas(self, replicas: list[ReplicaSpec], verdict: str) -> None:
         identities: dict[str, list[tuple[str, ModelIdentity]]] = {}
@@ -463,3 +462,26 @@ def choose_address(cluster: ClusterSpec, host: str, interfaces: Mapping[str, str
             "choose with `address` or `network`"
         )
     return candidates[0]
+
+
+def _describe_unlike_outputs(
+    first: ServiceSpec, first_facts: Mapping[str, Any], second: ServiceSpec, second_facts: Mapping[str, Any]
+) -> str | None:
+    """Return why one group cannot answer in place of the other, given the facts of their targets.
+
+    vLLM's groups and the hosts of earlier releases do not report all facts, and are not compared by those.
+    """
+    differences = {key for key in first_facts.keys() & second_facts.keys() if first_facts[key] != second_facts[key]}
+    names = [first.name, second.name]
+    if "is_embedding_model" in differences:
+        embedder, generator = names if first_facts["is_embedding_model"] else names[::-1]
+        return f"{embedder} generates no text and {generator} does"
+    if "is_cross_encoder" in differences:
+        reranker, embedder = names if first_facts["is_cross_encoder"] else names[::-1]
+        return f"{embedder} is an embedding model and {reranker} is a reranker"
+    # Within one target, `_compare_replicas` compares the weights, and lets hosts be upgraded in turn.
+    has_other_weights = "digest" in differences and first.option("--target") != second.option("--target")
+    gives_vectors = first_facts.get("is_cross_encoder") is False
+    if gives_vectors and (has_other_weights or "pooling" in differences):
+        return f"{first.name} and {second.name} give vectors that cannot be compared"
+    return None

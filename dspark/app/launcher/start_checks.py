@@ -34,6 +34,10 @@ HOST_OPTIONS = ("--mmproj", "--weights-dir", *_FOLDER_OPTIONS, *_CHAT_OPTIONS)
 """The options that only a service's host can check."""
 _ENGINE_FIELD_NAMES = {field.name for field in fields(ModelEngineOptions)}
 _ENGINE_OPTION_NAMES = {*_ENGINE_FIELD_NAMES, "cpu_moe", *ModelOptions.DRAFT_ONLY} - {"threads"}
+EMBEDDER_WITH_DRAFTER = (
+    "an embedding model or a reranker takes no drafts: give it no pool and no drafter, "
+    "and give each model its own `served_model_name`, or none"
+)
 
 
 def check_options(service: ServiceSpec) -> None:
@@ -174,6 +178,12 @@ class ModelRequirements:
     def engine_options(self) -> ModelEngineOptions:
         return ModelEngineOptions(**self.options)
 
+    def is_embedding_model(self, target: str) -> bool:
+        """Return whether a verifier serves the target as an embedding model or a reranker."""
+        from dspark.targets.source import open_target
+
+        return register.is_servable_embedding_model(open_target(target), self.engine_options().pooling)
+
     def check_target(self, target: str) -> None:
         """Raise UserError if a verifier cannot serve the target. Workers and vLLM take targets of any family."""
         from dspark.startup.plan import check_context
@@ -256,6 +266,9 @@ def check_here(cluster: ClusterSpec, service: ServiceSpec) -> list[str]:
         return [name, *unchecked_files]
     requirements.check_target(target)
     drafter_names = cluster.drafters(service)
+    has_drafter = bool(drafter_names) or cluster.chooses_drafter(service)
+    if has_drafter and service.kind == SPARK and requirements.is_embedding_model(target):
+        raise UserError(EMBEDDER_WITH_DRAFTER)
     if cluster.chooses_drafter(service):
         outline = open_outline(target)
         is_at_hand = model_fingerprint(outline) in SHIPPED or has_mtp_head(target, outline)

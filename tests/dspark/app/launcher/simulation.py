@@ -77,7 +77,7 @@ class Host:
         self.address = f"10.0.0.{number}"
         self.weights = "first"
         self.model_name = "model"
-        self.is_embedding_model = False
+        self.target_facts = {"is_embedding_model": False}
         self.release = "0.9.0"
         self.protocol_version = protocol.VERSION
         self.stalled_call = None
@@ -168,7 +168,7 @@ class Host:
     async def _inspect(self, python, env, questions):
         if "ram" in questions:
             return {"free_bytes": 0, "resident_bytes": {}}
-        target = {"digest": self.weights, "name": self.model_name, "is_embedding_model": self.is_embedding_model}
+        target = {"digest": self.weights, "name": self.model_name} | self.target_facts
         service = {"target": target, "drafters": {}, "keys": {}}
         return {
             "versions": {"dspark": "0.9.0"},

@@ -160,7 +160,7 @@ async def test_a_new_context_for_all_is_announced_and_ends_alike(cluster, machin
     assert await cluster.apply(max_context=given, slots=5) == ""
     assert a.serving == b.serving == [(tokens, "auto")]
     assert cluster.log.count("fit only some") == 1
-    assert "warning: the contexts may differ while the rollout lasts" in cluster.log
+    assert "warning: the contexts of one and two may differ while the rollout lasts" in cluster.log
 
 
 @simulated

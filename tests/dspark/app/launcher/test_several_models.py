@@ -3,12 +3,16 @@
 import json
 
 import pytest
+from typer.testing import CliRunner
 
+from dspark.app.cli import app
 from dspark.app.launcher import consistency, inspection, offers, role_commands
 from dspark.app.launcher.kubernetes import manifests, plan
+from dspark.app.launcher.preflight import Preflight
 from dspark.errors import UserError
 from tests.dspark.app.launcher.conftest import read
 from tests.dspark.app.launcher.simulation import TWO_HOSTS, simulated
+from tests.e2e.embeddings.models import write_bert
 
 pytestmark = pytest.mark.system
 
@@ -124,7 +128,7 @@ def test_a_name_moves_to_another_model_only_in_two_steps(user, old_names, new_na
 
 @simulated
 async def test_a_chat_model_and_an_embedder_cannot_share_a_name(cluster):
-    cluster.c.is_embedding_model = True
+    cluster.c.target_facts = {"is_embedding_model": True}
     await cluster.launch(served_model_name="mine")
     groups = TWO_HOSTS["groups"] | {"embed": EMBEDDER}
     error = await cluster.apply(served_model_name="mine", groups=groups, router={"port": 8000, "node": "a"})
@@ -155,3 +159,56 @@ async def test_a_model_is_added_replaced_and_removed_while_the_other_keeps_runni
     assert await cluster.apply() == ""
     await cluster.until(lambda: cluster.a.models == [])
     assert [len(host.roles) for host in (cluster.a, cluster.b)] == [2, 1]
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "said"),
+    [
+        ({}, {"is_cross_encoder": True}, "one is an embedding model and two is a reranker, but both are named mine"),
+        ({}, {"digest": "other"}, "one and two give vectors that cannot be compared, but both are named mine"),
+        ({}, {"pooling": "CLS"}, "one and two give vectors that cannot be compared, but both are named mine"),
+        ({}, {}, None),
+        ({"is_cross_encoder": True}, {"is_cross_encoder": True, "digest": "other"}, None),
+    ],
+    ids=["reranker", "weights", "pooling", "copy", "two rerankers"],
+)
+@simulated
+async def test_one_name_stands_for_one_kind_of_model_and_one_kind_of_vector(cluster, first, second, said):
+    embedder = {"is_embedding_model": True, "is_cross_encoder": False, "pooling": "mean"}
+    await cluster.launch(served_model_name="mine")
+    cluster.a.target_facts = embedder | first
+    cluster.b.target_facts = embedder | second
+    groups = {"one": {"ranks": ["a"], "target": "./first"}, "two": {"ranks": ["b"], "target": "./second"}}
+    error = await cluster.apply(served_model_name="mine", groups=groups)
+    if said:
+        assert "nothing was changed" in error
+        assert said in error
+    else:
+        assert error == ""
+
+
+def test_a_host_reports_what_an_embedder_computes(tmp_path):
+    demands = {"options": {"pooling": "cls"}}
+    file = str(write_bert(tmp_path / "embedder.gguf"))
+    stated, replaced = (inspection._inspect_target(file, "spark", 1, False, one) for one in (None, demands))
+    assert (stated["is_cross_encoder"], replaced["is_cross_encoder"]) == (False, False)
+    assert stated["pooling"] != replaced["pooling"]
+
+
+def test_an_embedder_with_a_pool_is_not_told_to_train_a_drafter(tmp_path, packed_pair):
+    groups = {"chat": {}, "embed": {"target": str(write_bert(tmp_path / "embedder.gguf"))}}
+    fields = {"target": str(packed_pair.target), "served_model_name": "mine", "router": {"port": 0}, "groups": groups}
+    file = tmp_path / "c.yaml"
+    file.write_text(json.dumps(fields | {"workers": {"pool": {"drafter": str(packed_pair.drafter)}}}))
+    with pytest.raises(UserError, match=r"groups.embed.*takes no drafts.*its own `served_model_name`"):
+        CliRunner().invoke(app, ["launch", str(file), "--check"], catch_exceptions=False)
+    cluster = read(file)  # preflight asks the hosts, which may have files that the launcher lacks
+    questions = Preflight(cluster, {})._build_questions(cluster.services["embed"], "local")
+    assert "takes no drafts" in inspection._inspect_service(questions, "salt")["options"]["error"]
+
+
+@simulated
+async def test_logs_offers_the_names_of_groups_too(cluster):
+    await cluster.launch(groups={"main": {"ranks": ["a"], "replicas": 2}})
+    with pytest.raises(UserError, match=r"no role is named other: use .*\bmain,"):
+        cluster.control.logs("other", follow=False, last=None, previous=False)
