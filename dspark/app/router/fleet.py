@@ -92,6 +92,11 @@ class ReplicaFleet:
         return self.names[0] if self.names else ""
 
     @property
+    def of_model(self) -> str:
+        """The words that follow "replica" in a message, to say which of the router's several models is meant."""
+        return f" of {self.name}" if self.name else ""
+
+    @property
     def is_up(self) -> bool:
         return self.scheduler.count_ready_replicas() > 0
 
@@ -150,7 +155,7 @@ class ReplicaFleet:
                 problem = f"its {part.title} differ from the other replicas': restart it with their {part.files}"
             if problem != logged_problem:
                 state = f"gets no requests: {problem}" if problem else "gets requests again"
-                logger.info("replica %d at %s %s", replica.backend_id, replica.url, state)
+                logger.info("replica %d%s at %s %s", replica.backend_id, self.of_model, replica.url, state)
                 logged_problem = problem
             self._first_reports[replica.url].set()
             await asyncio.sleep(max(self.timing.report_interval_s, self._resources.replica_count / _MAX_REPORTS_PER_S))

@@ -83,7 +83,7 @@ class RoutedRequest(Response):
             self._report_loss(search_result)
             await self._client.fail(_describe_loss("before it answered"))
         else:
-            message = "no replica is ready; try again later, or see `dspark status`"
+            message = f"no replica{self._fleet.of_model} is ready; try again later, or see `dspark status`"
             await self._client.fail(unavailable(message, "no_replica", retry_after_s=1))
 
     async def _check_while_queued(self, search: ReplicaSearch) -> Response:

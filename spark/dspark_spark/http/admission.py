@@ -46,7 +46,7 @@ REFUSED_PATHS = {
 }
 """The routes that only other kinds of model have."""
 _REMEDIES = {
-    ModelKind.LANGUAGE: "serve an embedding model",
+    ModelKind.LANGUAGE: "name an embedding model, or serve one if /v1/models lists none",
     ModelKind.EMBEDDING: f"ask {EMBEDDINGS_PATH}",
     ModelKind.CROSS_ENCODER: f"ask {RANKING_PATHS[0]}",
 }

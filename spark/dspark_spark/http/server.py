@@ -11,6 +11,7 @@ one that answers 503 for ever.
 import asyncio
 import contextlib
 import logging
+import os
 import socket
 import ssl
 import threading
@@ -34,6 +35,7 @@ ERROR_EVENT_TIMEOUT_S = 1.0
 """How long interrupted requests may take to send their errors, before their connections are closed."""
 DISCONNECT_TIMEOUT_S = 2.0
 """How long requests may take to end after their connections are closed. They are cancelled afterwards."""
+_STDERR_DESCRIPTOR = 2
 IDLE_POLL_S = 0.001
 IDLE_POLLS = 10
 INHERITED_PORT_POLL_S = 0.05
@@ -167,7 +169,10 @@ class EndpointServer(uvicorn.Server):
             return
         if self.server_state.tasks and not self.force_exit:
             running_count = len(self.server_state.tasks)
-            logger.warning("%d running request(s) have %g s to end; Ctrl-C ends them now", running_count, self._drain_s)
+            # A launcher shows its roles' lines in its own terminal, where Ctrl-C stops the whole cluster.
+            hears_ctrl_c = self.interruption is not None or os.isatty(_STDERR_DESCRIPTOR)
+            hint = "; Ctrl-C ends them now" if hears_ctrl_c else ""
+            logger.warning("%d running request(s) have %g s to end%s", running_count, self._drain_s, hint)
         drain_timer = asyncio.get_running_loop().call_later(self._drain_s, self._end_drain)
         abort_task = asyncio.create_task(self._abort_requests_after_drain())
         await super().shutdown(sockets)

@@ -73,6 +73,8 @@ def test_no_single_replica_decides_the_health_of_all_models(client, monkeypatch)
 def test_a_model_without_a_replica_stays_listed_and_is_unavailable(client):
     states = {card["id"]: card["status"]["value"] for card in client.get("/v1/models").json()["data"]}
     assert states.items() >= {"gone": "loading", "chat": "loaded", "code": "loaded"}.items()
+    error = client.post(TEXT, json={"prompt": "a", "model": "gone"}).json()["error"]
+    assert error["message"].startswith("no replica of gone is ready")
     assert ask(client, "gone") == (503, "no_replica")
     ready = client.get("/ready")
     assert ready.status_code == 503
