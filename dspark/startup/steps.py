@@ -32,6 +32,7 @@ from dspark.models.engines.device import RPC
 from dspark.models.engines.engine import CUDA, PACKED, ModelEngine, ModelEngineOptions
 from dspark.models.engines.footprint import Footprint
 from dspark.models.segments import FINAL_NORM
+from dspark.process.installation import packages
 from dspark.startup import admission, encoder_choice, in_round, memory
 from dspark.startup.described_target import DescribedTarget
 from dspark.startup.drafter_choice import ANY_COMPANION, CompanionTerms, describe_unused_companion
@@ -163,7 +164,7 @@ def fit(
         pair = replace(pair, target=quantised_target)
     pair = _apply_drafter_fallback(pair, plan.drafter_fallback, workers, say)
     if plan.missing_gpu_bytes and is_this_machine:
-        raise _refuse_for_lack_of_vram(pair, plan, request, free)
+        raise _refuse_for_lack_of_vram(pair, plan, request, free, target.weight_bytes)
     _announce_plan(pair, plan, request, free, device_count, say)
     return pair, plan
 
@@ -184,26 +185,37 @@ def _count_max_drafts(pair: ModelPair) -> int:
     return max(pair.drafter.depth if pair.drafter else 0, lookup.depth if lookup else 0)
 
 
-def _refuse_for_lack_of_vram(pair: ModelPair, plan: MemoryPlan, request: ModelOptions, free: MemoryAmount) -> UserError:
+def _refuse_for_lack_of_vram(
+    pair: ModelPair, plan: MemoryPlan, request: ModelOptions, free: MemoryAmount, weight_bytes: float
+) -> UserError:
     """Return the error for a server with a paged KV cache that cannot start, with the remedies that apply."""
     needed_bytes = plan.peak_usage.gpu_bytes
     usable_gib = max(needed_bytes - plan.missing_gpu_bytes, 0) / GIB
     is_limited_by_share = request.gpu_memory_utilization is not AUTO and needed_bytes <= free.gpu_bytes
+    can_shrink_to_fit = weight_bytes < free.gpu_bytes  # no option makes the weights smaller
     applies_by_remedy = {
         "raise --gpu-memory-utilization": is_limited_by_share,
-        "lower --max-context": request.max_context is not AUTO,
-        "lower --slots": request.slots is not AUTO,
-        "give --num-speculative-tokens 0": pair.drafter is not None and pair.drafts_locally,
-        "lower --max-num-batched-tokens": True,
+        "lower --max-context": can_shrink_to_fit and request.max_context is not AUTO,
+        "lower --slots": can_shrink_to_fit and request.slots is not AUTO,
+        "give --num-speculative-tokens 0": can_shrink_to_fit and pair.drafter is not None and pair.drafts_locally,
+        "lower --max-num-batched-tokens": can_shrink_to_fit,
+        "try --engine torch with its smaller buffers": can_shrink_to_fit,
         "end what else uses the GPU": True,
-        "take a smaller model": True,
+        "take a smaller model or a checkpoint in FP8 or NVFP4": True,
+        "split it over more GPUs with --tensor-parallel-size": True,
     }
     remedies = ", ".join(remedy for remedy, applies in applies_by_remedy.items() if applies)
     return UserError(
         f"{pair.target.located.name} needs {needed_bytes / GIB:.1f} GiB of VRAM for its weights, its buffers and a "
         f"context of {plan.shape.max_context:,} tokens, and may use {usable_gib:.1f} GiB of --device {request.device}: "
-        f"{remedies}, or try --engine torch, whose buffers are smaller"
+        f"{remedies}, or serve a GGUF after `{packages.install_remedy('llama')}`, which can leave layers in RAM"
     )
+
+
+def _explain_ignored_share(engine: ModelEngine) -> str:
+    if engine.options.device == "cpu" and not engine.gpus:
+        return "the model runs on the CPU: give --device cuda"
+    return f"the engine {engine.name} reserves no fixed share of the memory, and --kv-cache-tokens sizes its KV cache"
 
 
 def _announce_plan(
@@ -298,10 +310,7 @@ def _list_warnings(pair: ModelPair, plan: MemoryPlan, request: ModelOptions, fre
     elif caches_prefixes and not plan.keeps_chat_cached:
         yield _explain_uncached_chat(plan, request)
     if request.gpu_memory_utilization is not AUTO and pair.engine.name != CUDA:
-        yield (
-            f"--gpu-memory-utilization is ignored: the engine {pair.engine.name} reserves no fixed share of the "
-            "memory, and --kv-cache-tokens sizes its KV cache"
-        )
+        yield f"--gpu-memory-utilization is ignored: {_explain_ignored_share(pair.engine)}"
     if _has_experts_before_layers(plan, pair.engine.footprint()):
         yield "whole layers stay in RAM while experts take VRAM, which is slow: give a larger --n-cpu-moe"
     if description.has_uncentred_key_bias and pair.engine.options.kv_cache_dtype == "int8":

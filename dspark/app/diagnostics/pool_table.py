@@ -78,10 +78,7 @@ def render(facts: Mapping[str, Any]) -> str:
     elif facts.get("task") in ("embed", "score"):
         lines.insert(0, escape_line(_describe_embedding_model(facts)))
     elif facts.get("ready", True):  # while the model is down, /ready does not list the workers
-        explanation = (
-            "drafts come from prompt lookup" if facts.get("num_speculative_tokens") else "the target runs alone"
-        )
-        lines.insert(0, f"no workers: {explanation}")
+        lines.insert(0, f"no workers: {_describe_own_drafts(facts)}")
     if stages := pool_view.stage_views(facts):
         lines.append(_tabulate_stages(stages))
     return "\n".join([*lines, *describe_prefills(facts)])
@@ -90,6 +87,13 @@ def render(facts: Mapping[str, Any]) -> str:
 def describe_prefills(facts: Mapping[str, Any]) -> list[str]:
     """Return a line for each long prefill that is under way."""
     return [f"prefill: {PrefillProgress.from_json(fields).describe()}" for fields in facts.get("prefills", ())]
+
+
+def _describe_own_drafts(facts: Mapping[str, Any]) -> str:
+    """Say where a server without workers gets its drafts. /ready reports a drafter inside the round as `up`."""
+    if facts.get("worker") == "up":
+        return "the drafter runs inside the round"
+    return "drafts come from prompt lookup" if facts.get("num_speculative_tokens") else "the target runs alone"
 
 
 def _describe_embedding_model(facts: Mapping[str, Any]) -> str:

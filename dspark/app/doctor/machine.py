@@ -104,6 +104,7 @@ def examine(device: str = "cpu", engine: str = AUTO) -> MachineDiagnosis:
         _check_llama(report, gpu_index)
     _check_port(report, 8000)
     report.choices = {
+        "device": device,
         "threads_per_role": core_choice.threads,
         "cores_shared_by_worker_and_verifier": list(core_choice.cores),
         "pinning": "none: worker and verifier alternate on the same cores",
@@ -309,6 +310,16 @@ def _format_value(value: object) -> str:
     return str(value)
 
 
+def _suggest_next_step(report: MachineDiagnosis) -> str:
+    """Return the command to try next. A plain `dspark run` would leave a GPU idle, because the default is the CPU."""
+    device = report.choices.get("device", "cpu")
+    if device != "cpu":
+        return f"Try `dspark run --device {device}`."
+    if report.facts.get("cuda_devices"):
+        return "Safetensors run on its GPU only with --device cuda: check that with `dspark doctor --device cuda`."
+    return "Try `dspark run`."
+
+
 def as_text(report: MachineDiagnosis) -> str:
     lines = []
     sections: tuple[tuple[str, Mapping[str, object]], ...] = (
@@ -326,7 +337,7 @@ def as_text(report: MachineDiagnosis) -> str:
     lines.append("findings" if report.findings else "findings: none")
     lines += [f"  - {finding}" for finding in report.findings]
     if report.usable:
-        lines.append("dspark works on this machine. Try `dspark run`.")
+        lines.append(f"dspark works on this machine. {_suggest_next_step(report)}")
     else:
         lines.append("dspark does not work like this: the findings say what to fix.")
     return "\n".join(lines)

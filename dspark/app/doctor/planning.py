@@ -52,9 +52,9 @@ def plan_for_machine(
     if gpus and options.engine == AUTO:
         if isinstance(located_target.source, GgufSource):
             options = replace(options, engine=LLAMA)
-        else:
+        elif options.device == "cpu":
             options = replace(options, device="cuda")
-            say("warning: a directory runs on a GPU only with --device cuda, and the plan is for that")
+            say("warning: safetensors run on a GPU only with --device cuda, and the plan is for that")
     elif options.engine == CUDA:
         options = replace(options, device="cuda")
     options = llama_options.apply_defaults(options, device_is_given=False)

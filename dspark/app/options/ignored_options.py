@@ -67,7 +67,7 @@ GROUPS = (
     ),
     # Computing
     IgnoredOptions(
-        "dspark does not compile the target",
+        "dspark does not compile the target, and the engine cuda captures its own CUDA graphs",
         switches="--enforce-eager --disable-cuda-graph",
         with_value="--compilation-config -cc -O --optimization-level --max-cudagraph-capture-size "
         "--max-seq-len-to-capture --performance-mode",

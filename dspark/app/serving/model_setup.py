@@ -320,6 +320,10 @@ def announce_loading(model: ResolvedModel) -> None:
         details.append(f"{offload.gpu_layers} of {offload.total_layers} layers on {gpu_names}")
     elif engine.options.device != "cpu":
         details.append(f"on {engine.options.device}")
+        if engine.name in (CUDA, TORCH):
+            import torch  # the memory plan has imported it
+
+            details.append(torch.cuda.get_device_name(engine.options.device))
     if model.pair.drafts_in_round:
         details.append("the drafter inside the round")
     if engine.options.pipeline_stages > 1:

@@ -13,6 +13,7 @@ from contextlib import contextmanager
 from typing import Any
 
 from dspark.errors import DeviceFailedError, GroupBrokenError, UserError
+from dspark.process.hardware import nvidia
 from dspark.process.installation import packages
 
 logger = logging.getLogger(__name__)
@@ -34,8 +35,25 @@ def check_device(device: str) -> None:
         torch.empty(0, device=device)
     except (RuntimeError, AssertionError) as error:
         reason = str(error).splitlines()[0]
-        remedy = "use --device cpu, or a torch build that has it; llama.cpp finds its GPUs without --device"
-        raise UserError(f"--device {device}: {reason}: {remedy}") from None
+        raise UserError(f"--device {device}: {reason}: {_advise_on_device(error)}") from None
+
+
+def _advise_on_device(error: Exception) -> str:
+    """Return the remedy for a device that torch cannot use: another GPU, another build of torch, or a driver."""
+    import torch
+
+    if is_out_of_memory(error):
+        return "end what else uses this GPU"
+    if torch.cuda.is_available():
+        return f"torch sees only {', '.join(f'cuda:{index}' for index in range(torch.cuda.device_count()))}"
+    if torch.version.cuda:
+        major_version = torch.version.cuda.partition(".")[0]
+        remedy = f"see whether `nvidia-smi` lists a GPU and CUDA {major_version} or later, and check {nvidia.VISIBLE}"
+    elif torch.version.hip:
+        remedy = "see whether `rocminfo` lists a GPU"
+    else:
+        remedy = f"this torch is built for CPUs, so run `{packages.install_remedy('torch')}` for an NVIDIA GPU"
+    return f"{remedy}; or leave out --device, which llama.cpp does not need to use a GPU"
 
 
 def is_out_of_memory(error: Exception) -> bool:

@@ -64,14 +64,17 @@ def _check_dtype(value: str) -> str:
 
 def _check_kv_cache_dtype(value: str) -> str:
     if value not in get_args(KvCacheDtypeName):
-        raise typer.BadParameter("use 'f16' or 'int8', or leave it out")
+        raise typer.BadParameter(
+            "leave it out, or use 'f16' or 'int8'; with --device cuda, safetensors get only a KV cache of 16 bits"
+        )
     return value
 
 
 def _check_quantization(value: str) -> str:
     if value not in get_args(QuantizationName):
         raise typer.BadParameter(
-            "use 'none', 'int8' or 'int4', which dspark applies to weights in floats; a quantised GGUF needs no option"
+            "leave it out for a checkpoint in FP8, NVFP4 or MXFP4, and for a GGUF, because dspark reads the format "
+            "from the files; on a CPU, 'int8' and 'int4' quantise weights in floats"
         )
     return value
 

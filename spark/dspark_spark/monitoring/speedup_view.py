@@ -50,7 +50,7 @@ def _explain_loss(summary: DecodeSummary) -> str:
             evidence = f"it took {describe_share(summary.link_s)}, and carried {describe_bandwidth(summary.link_s)}"
             return f"the link was slow: {evidence}"
         case "worker":
-            return f"the worker was slow: its drafting took {describe_share(summary.worker_s)}"
+            return f"drafting was slow: it took {describe_share(summary.worker_s)}"
         case "late":
             return (
                 f"its drafts came too late: the wait took {describe_share(summary.unanswered_s)}. The link lacked the "
@@ -58,6 +58,6 @@ def _explain_loss(summary: DecodeSummary) -> str:
             )
         case "acceptance":
             wait_s = summary.link_s + summary.worker_s + summary.unanswered_s
-            return f"acceptance was too low: link and worker took only {describe_share(wait_s)}"
+            return f"acceptance was too low: the wait for drafts took only {describe_share(wait_s)}"
         case None:
             return ""

@@ -97,7 +97,7 @@ def test_a_local_drafter_runs_inside_the_round_without_a_worker(gpu, tiny_pair, 
         assert workers == []
     model_setup.announce_loading(model)
     lines = " ".join(capsys.readouterr().out.split())
-    assert "cuda engine, bf16, on cuda, the drafter inside the round" in lines
+    assert "cuda engine, bf16, on cuda, stand-in for CUDA, the drafter inside the round" in lines
     assert f"in a KV cache of {model.shape.kv_cache_tokens:,} tokens" in lines
 
 
@@ -196,6 +196,23 @@ def test_a_gateway_evicts_a_model_only_when_the_vram_is_taken(tiny_pair):
         assert not planner.plan(pair).is_sufficient
 
 
-def test_another_engine_ignores_the_share_with_a_warning(tiny_pair, capsys):
+def test_another_engine_ignores_the_share_with_a_warning(gpu, tiny_pair, capsys):
+    resolve(tiny_pair.target, {"method": "suffix"}, options={"engine": "torch", "gpu_memory_utilization": 0.5})
+    assert "warning: --gpu-memory-utilization is ignored: the engine torch" in "".join(capsys.readouterr())
+
+
+def test_weights_beyond_the_vram_get_only_remedies_that_can_work(tiny_pair):
+    with FakeCuda(capacity=1 << 16), pytest.raises(UserError) as refusal:
+        resolve(tiny_pair.target, {"method": "suffix"}, options={"max_context": 256})
+    assert all(remedy in str(refusal.value) for remedy in ("FP8", "--tensor-parallel-size", "GGUF"))
+    assert not any(remedy in str(refusal.value) for remedy in ("lower --max", "--engine torch"))
+
+
+def test_buffers_beyond_the_vram_can_be_made_smaller(tiny_pair):
+    with FakeCuda(capacity=GIB // 2), pytest.raises(UserError, match=r"lower --max-context.*--engine torch"):
+        resolve(tiny_pair.target, {"method": "suffix"}, options={"max_context": 256})
+
+
+def test_a_share_of_the_vram_without_a_device_names_the_device(tiny_pair, capsys):
     resolve(tiny_pair.target, {"method": "suffix"}, options={"device": "cpu", "gpu_memory_utilization": 0.5})
-    assert "warning: --gpu-memory-utilization is ignored" in "".join(capsys.readouterr())
+    assert "the model runs on the CPU: give --device cuda" in " ".join(capsys.readouterr().out.split())

@@ -60,7 +60,7 @@ def test_good_seconds_do_not_hide_late_rounds_and_the_pause_after_them():
     ("step", "cause", "words"),
     [
         (drafted(link_s=0.02), "link", "the link was slow: it took 57%"),
-        (drafted(worker_s=0.02), "worker", "the worker was slow: its drafting took 59%"),
+        (drafted(worker_s=0.02), "worker", "drafting was slow: it took 59%"),
         (drafted(tokens=1.1, worker_s=0.005), "acceptance", "acceptance was too low"),
         (drafted(tokens=1.0, link_s=0.1), "link", "the link was slow"),
         (LATE, "late", "came too late"),
