@@ -21,12 +21,12 @@ from gguf import GGMLQuantizationType as Kind
 from msgspec import Struct
 
 from dspark.errors import UserError, WeightsChangedError, describe_error
-from dspark.models.config import DecoderConfig, ModelConfigError
+from dspark.models.config import DamagedFileError, DecoderConfig, ModelConfigError
 from dspark.models.engines.engine import CUDA, LLAMA, ModelEngine
 from dspark.models.files import file_cache, kept_files
 from dspark.models.files.file_cache import FileVersion
 from dspark.models.files.mapped_pages import read_once
-from dspark.models.files.weight_files import weight_files
+from dspark.models.files.weight_files import INDEX, SINGLE, shards, weight_files
 from dspark.models.segments import Target
 from dspark.models.text.tokenizer import ChatTokenizer
 from dspark.process.memory import host_memory
@@ -84,7 +84,8 @@ def open_checkpoint(running_engine: ModelEngine, folder: Path, weights_digest: s
     running_source = running_engine.source
     try:
         _refuse_kept_folder(folder)
-        source = DirectorySource(running_source.name, folder, running_source.digest_whole_files)
+        _check_file_names(folder)
+        source = DirectorySource(str(folder), folder, running_source.digest_whole_files)
         file_versions = _read_file_versions(folder)
         _compare_configs(source.config, running_source.config)
         engine = type(running_engine)(source, running_engine.options)
@@ -94,11 +95,28 @@ def open_checkpoint(running_engine: ModelEngine, folder: Path, weights_digest: s
             raise CheckpointError(f"{name} has NaN or infinite weights: load an earlier checkpoint")
         checkpoint = Checkpoint(engine, source.weights_digest(), file_versions)
         checkpoint.check_unchanged()
+    except DamagedFileError as error:  # its own remedy is for a downloaded model
+        raise CheckpointError(error.reason, remedy="save it again, and load it once that has ended") from None
     except (UserError, OSError) as error:
         raise CheckpointError(str(error)) from None
     if weights_digest not in (None, checkpoint.weights_digest):
         raise CheckpointError(f"{folder} has other weights than expected: give all machines the same, unchanged files")
     return checkpoint
+
+
+def refuse_partial_overwrite(checkpoint: Checkpoint, loaded: Checkpoint) -> None:
+    """Raise CheckpointError if only some shards of the `loaded` checkpoint have been replaced.
+
+    Each shard is then whole, so no other check notices that the weights are of two steps.
+    """
+    old_files = [
+        file
+        for file, version in checkpoint.file_versions.items()
+        if file in loaded.file_versions and version.modified_ns == loaded.file_versions[file].modified_ns
+    ]
+    if 0 < len(old_files) < len(checkpoint.file_versions):
+        reason = f"{old_files[0]} is still that of the loaded checkpoint, while other shards are new"
+        raise CheckpointError(reason, remedy="finish saving, or save to a new folder")
 
 
 def compare_tokens(checkpoint: Checkpoint, running: ChatTokenizer) -> None:
@@ -145,6 +163,16 @@ def stage_weights(checkpoint: Checkpoint, target: Target, load: Callable[[ModelE
 
 def _read_file_versions(folder: Path) -> dict[Path, FileVersion]:
     return {file: FileVersion.of(file) for file in weight_files(folder)}
+
+
+def _check_file_names(folder: Path) -> None:
+    """Refuse a folder without a config, or with the weights of two saves."""
+    if not (folder / "config.json").is_file():
+        raise CheckpointError(f"{folder} has no config.json: save the whole model there, with any adapter merged")
+    # When transformers saves shards, it leaves an earlier single file, which then takes precedence over them.
+    shard_names = set(shards(folder)) - {SINGLE} if (folder / INDEX).is_file() else set()
+    if (folder / SINGLE).is_file() and any((folder / name).is_file() for name in shard_names):
+        raise CheckpointError(f"{folder} has both {SINGLE} and shards: delete the older, or save to a new folder")
 
 
 def _refuse_kept_folder(folder: Path) -> None:

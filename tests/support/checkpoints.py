@@ -50,16 +50,25 @@ def _name_missing_shard(folder):
     (folder / WEIGHTS).rename(folder / "model-1.safetensors")
 
 
+def write_shards(folder, tensors):
+    """Save tensors in two shards with their index. Like transformers, leave any model.safetensors where it is."""
+    files = {name: f"model-0000{1 + number % 2}-of-00002.safetensors" for number, name in enumerate(sorted(tensors))}
+    for file in set(files.values()):
+        save_file({name: tensors[name] for name in files if files[name] == file}, folder / file)
+    (folder / "model.safetensors.index.json").write_text(json.dumps({"weight_map": files}))
+
+
 def _changing(change):
     return lambda folder: change_tensors(folder, change)
 
 
 _NORM = "model.norm.weight"
 DAMAGES = {
-    "half-written": (_cut_short, "not a whole safetensors file"),
-    "preallocated": (_fill_half_with_zeros, "zeros"),
+    "half-written": (_cut_short, "not a whole safetensors file .*: save it again"),
+    "preallocated": (_fill_half_with_zeros, "step is damaged.* zeros"),
     "no-weights": (lambda folder: (folder / WEIGHTS).unlink(), "safetensors file"),
-    "no-config": (lambda folder: (folder / "config.json").unlink(), "config.json"),
+    "no-config": (lambda folder: (folder / "config.json").unlink(), "no config.json: save the whole model"),
+    "saved-twice": (lambda folder: write_shards(folder, load_file(folder / WEIGHTS)), "both .* and shards"),
     "missing-shard": (_name_missing_shard, "is missing"),
     "other-config": (_change_config, "another model, with rms_eps 0.01"),
     "missing-tensor": (_changing(lambda tensors: tensors.pop(_NORM)), f"lacks the tensor {_NORM}"),

@@ -8,6 +8,7 @@ from copy import replace
 import numpy as np
 import pytest
 import torch
+from safetensors.torch import load_file
 
 from dspark.models.engines import register
 from dspark.models.engines.engine import ModelEngineOptions
@@ -23,7 +24,7 @@ from tests.dspark.models.family_cases import CASES, random_model
 from tests.dspark.models.quantized_checkpoints import quantize, write_moe_qwen
 from tests.lab.fake_cuda import FakeCuda
 from tests.spark.cuda_runner.rigs import cuda_rig, logprobs_of
-from tests.support.checkpoints import DAMAGES, change_tensors, write_damaged, write_step
+from tests.support.checkpoints import DAMAGES, change_tensors, write_damaged, write_shards, write_step
 
 POSITIONS = 64
 PROMPT = list(range(3, 43))
@@ -103,6 +104,24 @@ def test_files_that_change_after_their_check_are_refused(first, tmp_path):
         stage_weights(checkpoint, engine.load(POSITIONS), lambda new_engine: new_engine.load(POSITIONS))
     with pytest.raises(CheckpointError, match="other weights than expected"):
         open_checkpoint(engine, step, checkpoint.weights_digest)
+
+
+def test_shards_that_are_saved_over_the_loaded_ones_are_refused_until_all_are_new(first, tmp_path):
+    folder = write_step(tmp_path / "step", first, seed=1)
+    write_shards(folder, load_file(folder / "model.safetensors"))
+    (folder / "model.safetensors").unlink()
+    engine = open_engine(first)
+    loaded = open_checkpoint(engine, folder)
+    checkpoints.refuse_partial_overwrite(open_checkpoint(engine, folder), loaded)
+
+    next_step = write_step(tmp_path / "next", first, seed=2)
+    write_shards(next_step, load_file(next_step / "model.safetensors"))
+    first_shard, second_shard = sorted(next_step.glob("model-*"))
+    first_shard.replace(folder / first_shard.name)
+    with pytest.raises(CheckpointError, match=f"{second_shard.name} is still that of the loaded checkpoint"):
+        checkpoints.refuse_partial_overwrite(open_checkpoint(engine, folder), loaded)
+    second_shard.replace(folder / second_shard.name)
+    checkpoints.refuse_partial_overwrite(open_checkpoint(engine, folder), loaded)
 
 
 def test_new_files_in_the_folder_of_the_start_are_not_taken_for_the_kept_ones(first, tmp_path):
