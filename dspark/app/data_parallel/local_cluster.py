@@ -100,5 +100,5 @@ def lay_out(
     )
     all_ports = [*replica_ports, http.port]  # the router comes last
     ports = {replica.name: {"port": port} for replica, port in zip(cluster.replicas, all_ports, strict=True)}
-    sites = {HOST: HostSite(LOOPBACK, state="")}
+    sites = {HOST: HostSite(LOOPBACK, state=str(folder))}
     return LocalLayout(cluster, sites, ports, replica_commands=commands, http=http, logs=logs, folder=folder)

@@ -20,6 +20,7 @@ from dspark.app.launcher.host_link import HostLink, RoleProcess
 from dspark.app.launcher.offers import RouterOffer, divide_by_model
 from dspark.app.launcher.role_commands import ClusterLayout, RoleCommand
 from dspark.app.launcher.state import POLL_S, ClusterFolder
+from dspark.app.serving import checkpoint_record
 from dspark.app.serving.common_kv import ReplicaKvAdvice
 from dspark.errors import GroupBrokenError, UserError
 from dspark.models.identity import ModelIdentity, describe_difference
@@ -49,6 +50,7 @@ class ClusterContext:
         log: takes a role's name and a line of its output.
         backend_watchers: an event for each router's runner, which `wake_routers` sets and that runner clears.
         salt: makes the fingerprints of API keys useless outside this launch.
+        launch_id: tells this launch's records of checkpoints from those of earlier launches.
         router_secret: the secret of this launch's routers and verifiers.
         remedy: what to tell the user about inconsistent replicas, if there is no cluster file to change.
         tells_models_apart: whether any file of this launch has given the router several models. Until then, all its
@@ -62,6 +64,7 @@ class ClusterContext:
     runners: list[ReplicaRunner] = field(default_factory=list)
     backend_watchers: set[asyncio.Event] = field(default_factory=set)
     salt: str = field(default_factory=secrets.token_hex)
+    launch_id: str = field(default_factory=secrets.token_hex)
     router_secret: str = field(default_factory=secret_files.generate, repr=False)
     remedy: str = ""
     tells_models_apart: bool = False
@@ -298,8 +301,11 @@ class ReplicaRunner:
     def _command(self, rank: int) -> RoleCommand:
         command = self.layout.command(self.replica, rank)
         advice = self._first_advice or advising.advise(self, self._shared.list_replicas_of_model(self))
-        advised_command = RoleCommand(command.argv, advice.as_variables() | command.env)
-        return self._shared.with_router_secret(advised_command, self.replica)
+        variables = advice.as_variables() | command.env
+        if self.replica.service.kind == SPARK:
+            record_file = self.layout.checkpoint_record_file(self.replica)
+            variables |= checkpoint_record.make_variables(record_file, self._shared.launch_id)
+        return self._shared.with_router_secret(RoleCommand(command.argv, variables), self.replica)
 
     async def _while_alive(self, work: Coroutine[Any, Any, None]) -> None:
         """Await `work`. As soon as any rank exits, raise UserError with the last lines of the rank at fault."""

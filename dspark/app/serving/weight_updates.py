@@ -15,6 +15,8 @@ import msgspec
 from starlette.applications import Starlette
 
 from dspark.app.console import say
+from dspark.app.serving import checkpoint_record
+from dspark.app.serving.checkpoint_record import CheckpointRecord
 from dspark.errors import GroupBrokenError, UserError
 from dspark.models.engines.engine import ModelEngine
 from dspark.models.identity import FIRST_WEIGHTS_FACT, WEIGHTS
@@ -29,6 +31,7 @@ from dspark_spark.http.trainer import api
 from dspark_spark.http.trainer.dispatch import TrainerDispatch, build_trainer_app
 from dspark_spark.http.trainer.gate import AnswerGate
 from dspark_spark.http.trainer.routes import TrainerRoutes
+from dspark_spark.requests.errors import ApiError
 
 _PUMP_INTERVAL_S = 0.1
 _EXPECTED_LOAD_BYTES_PER_S = 100e6
@@ -66,6 +69,7 @@ class WeightUpdates:
         self._on_new_weights: Callable[[], None] = lambda: None
         self._wrap_app: Callable[[Starlette], None] | None = None
         self._first_prefix_digest = ""
+        self._first_weights_digest = ""
 
     @property
     def _verifier(self) -> LoadedVerifier:
@@ -73,18 +77,25 @@ class WeightUpdates:
         return self._spark
 
     def attach(self, spark: LoadedVerifier, on_new_weights: Callable[[], None]) -> None:
-        """Take over an engine that has not started. If an earlier engine had a checkpoint, this one gets it too."""
+        """Take over an engine that has not started, and give it the checkpoint of any earlier engine or process.
+
+        Raises UserError.
+        """
         self._spark = spark
         self._on_new_weights = on_new_weights
         self._first_prefix_digest = spark.engine.core.files.weights if spark.engine.core.files else ""
-        spark.group_facts[FIRST_WEIGHTS_FACT] = spark.facts[WEIGHTS.fact]
-        if self._latest is not None:
-            try:
-                self._replace_weights(self._reopen(self._latest), spark.engine.core.model)
-            except CheckpointError as error:
-                say(f"warning: requests are refused until the trainer loads a checkpoint, because {error}")
-                self._has_lost_checkpoint = True
-                self._latest = None
+        self._first_weights_digest = str(spark.facts[WEIGHTS.fact])
+        spark.group_facts[FIRST_WEIGHTS_FACT] = self._first_weights_digest
+        try:
+            checkpoint = self._reopen(self._latest) if self._latest else self._open_recorded()
+            if checkpoint is not None:
+                self._replace_weights(checkpoint, spark.engine.core.model)
+                self._has_lost_checkpoint = False
+                say(f"loaded the trainer's latest checkpoint {checkpoint.folder} again")
+        except CheckpointError as error:
+            say(f"warning: requests are refused until the trainer loads a checkpoint, because {error}")
+            self._has_lost_checkpoint = True
+            self._latest = None
         self._publish(self.state if self._latest else api.CheckpointState())
 
     def detach(self) -> None:
@@ -123,8 +134,10 @@ class WeightUpdates:
         if not folder.is_relative_to(self._folder):
             raise CheckpointError(f"it is not within --weights-dir: save it in {self._folder}")
         if not os.path.isdir(folder):
-            raise CheckpointError(f"{folder} is no folder: name one with a config.json and safetensors files")
+            raise CheckpointError(f"{folder} is no folder: name one, relative to --weights-dir or absolute")
         checkpoint = checkpoints.open_checkpoint(self._first_engine, folder)
+        if (loaded := self._latest) is not None:
+            checkpoints.refuse_partial_overwrite(checkpoint, loaded)
         checkpoints.compare_tokens(checkpoint, self._verifier.tokenizer)
         return checkpoint
 
@@ -142,7 +155,14 @@ class WeightUpdates:
         self._has_lost_checkpoint = False
         if self._gate is not None:
             self._gate.has_lost_checkpoint = False
-        self._publish(api.CheckpointState(serial, checkpoint.folder.relative_to(self._folder).as_posix()))
+        weights_path = checkpoint.folder.relative_to(self._folder).as_posix()
+        self._publish(api.CheckpointState(serial, weights_path))
+        record = CheckpointRecord(self._first_weights_digest, checkpoint.weights_digest, serial, weights_path)
+        try:
+            checkpoint_record.write(record)
+        except OSError as error:
+            message = f"the new weights serve, but a restart would lose them ({error}): mend that, and load them again"
+            raise ApiError(500, message, type="api_error", code="checkpoint_not_recorded") from None
 
     def reset_prefix_cache(self, *, resets_running: bool) -> Future[bool]:
         core = self._verifier.engine.core
@@ -200,6 +220,15 @@ class WeightUpdates:
 
     def _reopen(self, checkpoint: Checkpoint) -> Checkpoint:
         return checkpoints.open_checkpoint(self._first_engine, checkpoint.folder, checkpoint.weights_digest)
+
+    def _open_recorded(self) -> Checkpoint | None:
+        """Return the checkpoint of this replica's previous process, and adopt its state. Raises CheckpointError."""
+        record = checkpoint_record.read(self._first_weights_digest)
+        if record is None:
+            return None
+        self.state = api.CheckpointState(record.serial, record.weights_path)
+        folder = self._folder / record.weights_path
+        return checkpoints.open_checkpoint(self._first_engine, folder, record.weights_digest)
 
     def _publish(self, state: api.CheckpointState) -> None:
         self.state = state

@@ -5,7 +5,7 @@ import re
 import shutil
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 
 import httpx
@@ -327,6 +327,32 @@ def test_the_router_updates_all_replicas_and_a_killed_one_catches_up(packed_pair
         updates = [kill_and_update, lambda: wait_until(lambda: count_replicas_up() == 2), lambda: None]
         assert stream_during(router, updates, max_tokens=100) == references
         check_pause(router)
+
+
+def test_replicas_that_restart_with_their_router_do_not_answer_with_the_weights_of_the_start(packed_pair, steps):
+    options = ["--data-parallel-size=2", "--num-speculative-tokens=0"]
+    with private_network(), serving(packed_pair.target, steps, *options) as router:
+
+        def restart_all(is_awaited):
+            """Return the first answer that is a success or `is_awaited`."""
+            processes = router.process.children()
+            for process in processes:
+                process.kill()
+            wait_until(lambda: set(processes).isdisjoint(router.process.children()))
+
+            def complete():
+                with suppress(httpx.TransportError):
+                    answer = router.complete()
+                    return answer if answer.is_success or is_awaited(answer) else None
+
+            return wait_until(complete)
+
+        wait_until(lambda: len(router.reload("step-1").json()["results"]) == 2)
+        fingerprint = router.load(shutil.copytree(steps / "step-2", steps / "short-lived"))
+        assert restart_all(lambda _answer: False).json()["system_fingerprint"] == fingerprint
+        shutil.rmtree(steps / "short-lived")
+        assert restart_all(lambda answer: "checkpoint_lost" in answer.text).status_code == 503
+        assert router.load("step-2") == fingerprint == router.score()[0]
 
 
 def test_the_python_api_has_the_same_calls(llm, steps):
