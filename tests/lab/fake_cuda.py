@@ -190,8 +190,12 @@ class FakeCuda:
         self._exits.enter_context(mock.patch.object(torch.accelerator, "current_accelerator", return_value=None))
         if not os.environ.get("TRITON_INTERPRET"):
             operators = EqualBitsReference() if os.environ.get(EQUAL_BITS_VARIABLE) else CapturedReference()
+
+            def choose(*arguments: object, **options: object) -> PagedOperators:
+                return operators  # a `Mock` would keep the arguments, and through a rank's group all its VRAM
+
             for module in trial, gpu_operators:
-                self._exits.enter_context(mock.patch.object(module, "choose_operators", return_value=operators))
+                self._exits.enter_context(mock.patch.object(module, "choose_operators", choose))
         self._exits.enter_context(_Calls(self))
         return self
 

@@ -14,6 +14,7 @@ from dspark.models.config import ModelConfigError
 from dspark.models.engines.on_cuda.engine import CudaEngine
 from dspark.models.engines.on_cuda.paged_decoder import PagedDecoder
 from dspark.models.engines.on_torch.graphs import StepGraphs
+from dspark.process.memory import garbage
 from dspark.random_models.tiny_pair import write_target, write_target_with_mtp_head
 from dspark.startup import memory
 from dspark.startup.memory_use import GIB, CacheShape, MemoryAmount
@@ -229,6 +230,20 @@ def test_a_follower_that_fails_ends_the_group_before_any_garbage_is_committed(pa
         with pytest.raises(GroupBrokenError, match=r"rank 1 on .* failed: OutOfMemoryError"):
             rig.turns(1)
     assert reader.ids == []
+
+
+def test_a_broken_group_leaves_all_its_vram_to_the_next(packed_pair, gpu):
+    def serve_until_broken():
+        with rank_rig(packed_pair.target, packed_pair.drafter, ranks={"may_break": True}) as rig:
+            rig.ask([1, 2, 3])
+            rig.turns(2)
+            rig.groups[1].heartbeats.end("rank 1 has died")
+            with pytest.raises(GroupBrokenError):
+                rig.turns(2)
+
+    serve_until_broken()
+    garbage.collect_all()
+    assert gpu.peak > gpu.memory == 0
 
 
 def test_a_replay_that_hangs_ends_the_group_at_the_deadline(packed_pair):
