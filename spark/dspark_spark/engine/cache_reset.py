@@ -36,6 +36,6 @@ def rename_stored_prefixes(core: Engine, weights: str) -> None:
     deadline_s = time.monotonic() + FLUSH_TIMEOUT_S
     while (old_tier.advance() or old_tier.has_work) and time.monotonic() < deadline_s:
         time.sleep(_DISK_POLL_S)  # a state that is being written stays pinned in RAM until this tier sees its end
-    core.disk_tier = DiskTier(core.files, core.model, core.cache, core.contexts)
+    core.requests.disk_tier = DiskTier(core.files, core.model, core.cache, core.contexts)
     time_share = core.settings.transfer_time_share
     core.transfers = TransferScheduler(core.cache.transfers, core.disk_tier, time_share, core.scheduler.ready)

@@ -17,6 +17,7 @@ and in tests it may be a simulator with a virtual clock. Several ranks look like
 `ranks.group_target` and `stages.pipeline_target`). VERIFY, COLLECT and JUDGE are the work of a `ModelRunner`. If that
 has the drafter on its GPU, ASK only plans the numbers of drafts, which VERIFY then draws. COLLECT may first
 launch the next step (see `step_ahead`), whose ASK then leads straight to its COLLECT.
+`commit` has the work of COMMIT, and `request_lifecycle` starts and ends requests.
 
 Prefill chunks and decoding requests share the forward pass. A decoding request contributes its anchor, and its drafts.
 Without drafts (no worker, a discarded round, no budget left, a depth of 0) it contributes only its anchor, and samples
@@ -39,15 +40,11 @@ import logging
 import math
 from collections import deque
 from collections.abc import Callable, Iterable
-from copy import replace
 
 from dspark.errors import GroupBrokenError
 from dspark.images.interface import ImageError
 from dspark.models.segments import Target
 from dspark.process.hardware.device_health import is_out_of_memory
-from dspark.sampling.grammar import GrammarError
-from dspark.sampling.processors import NothingLeftError, PolicyError
-from dspark.sampling.tickets import ResidualIdentityError
 from dspark.startup.speculative import PromptLookupSettings, ResolvedDrafter
 from dspark_spark.drafting.draft_link import DraftLink
 from dspark_spark.drafting.leases import NS_PER_S
@@ -59,15 +56,13 @@ from dspark_spark.engine.cache import hand_over
 from dspark_spark.engine.cache.disk_tier import DiskTier
 from dspark_spark.engine.cache.hand_over import HandOverLimits
 from dspark_spark.engine.cache.prefix_files import PrefixFiles
-from dspark_spark.engine.cache.state_cache import StateCache
 from dspark_spark.engine.cache.transfer_scheduler import TransferScheduler
 from dspark_spark.engine.cache_setup import configure_cache, limit_cache, make_cache, make_draft_contexts
+from dspark_spark.engine.commit import Committer
 from dspark_spark.engine.draft_contexts import DraftContexts
 from dspark_spark.engine.draft_rounds import DraftRounds
-from dspark_spark.engine.events import CancelRequest, Event, StageOutput, StepStage, SubmitRequest
+from dspark_spark.engine.events import CancelRequest, Event, StageOutput, StepStage, SubmitRequest, Unreported
 from dspark_spark.engine.host_runner import HostRunner
-from dspark_spark.engine.image_embeddings import ImageEmbeddings
-from dspark_spark.engine.image_layout import lay_out_images
 from dspark_spark.engine.mask_waits import select_with_ready_masks
 from dspark_spark.engine.model_runner import ModelRunner
 from dspark_spark.engine.overlong import OverlongRequests
@@ -76,10 +71,8 @@ from dspark_spark.engine.pacing.early_stop import cut_at_forbidden_draft, cut_pr
 from dspark_spark.engine.pacing.group_choice import GroupChoice
 from dspark_spark.engine.pacing.pass_times import PROFILED_TEXT
 from dspark_spark.engine.prefill import PrefillPlanner
-from dspark_spark.engine.prefill_tracker import PrefillTracker
 from dspark_spark.engine.prompt_lookup.earlier_answers import EarlierAnswers
-from dspark_spark.engine.scheduler import Scheduler
-from dspark_spark.engine.sequence import Sequence, new_sequence
+from dspark_spark.engine.request_lifecycle import RequestLifecycle
 from dspark_spark.engine.settings import EngineSettings
 from dspark_spark.engine.speedup import record_decode_time
 from dspark_spark.engine.step import EngineStep, PendingCommit
@@ -141,8 +134,6 @@ class Engine:
         cache_config = configure_cache(settings, target, drafter_depth, max_drafts)
 
         # Speculation
-        self._answers = answers
-        self._lookup_settings = lookup_settings
         self._next_pump_s = 0.0
         self._got_all_drafts = False
         """Whether the last step got drafts for all its requests. Set only with adaptive depths and one worker."""
@@ -176,21 +167,27 @@ class Engine:
         self.max_context = min(settings.max_context, self.cache_limits.max_context)
         self._earlier_counts = PrefixCounts()
         """The prefix cache's totals under earlier targets."""
-        self.scheduler = Scheduler(self._on_start, self._on_stop)
-        self.overlong = OverlongRequests(self.scheduler, self._cancel)
-        self.prefills = PrefillTracker(self.scheduler.running)
-        self.embeddings = ImageEmbeddings(
-            settings.embedding_budget_bytes,
-            settings.max_num_batched_tokens,
-            self.scheduler.list_requests,
-            keeps_unused=settings.enable_prefix_caching,
+        self._unreported = Unreported(StageOutput(), RoundRecord())
+        self.requests = RequestLifecycle(
+            settings,
+            tokenizer,
+            lookup_settings,
+            self.model_runner,
+            self.rounds,
+            self.contexts,
+            answers,
+            self._unreported,
         )
+        self._committer = Committer(self.requests, self.rounds, self.contexts, self.stopwatch, self._unreported)
+        self.scheduler = self.requests.scheduler
+        self.prefills = self.requests.prefills
+        self.embeddings = self.requests.embeddings
+        self.overlong = OverlongRequests(self.scheduler, self.requests.cancel)
         self._carried_prefixes: hand_over.CarriedPrefixes | None = None
         """The cached prefixes of the previous target, kept until the next target is attached."""
         self._prefill_tokens = 0
         self._prefill_s = 0.0
         """The time of the passes that have computed the `_prefill_tokens`."""
-        self.disk_tier: DiskTier | None = None
         self.has_target = False
         self.attach_target(model)
 
@@ -200,8 +197,6 @@ class Engine:
         self._arrived: deque[Event] = deque()
         self.has_arrivals: Callable[[], bool] = lambda: False
         """Whether a new request or a cancellation is waiting for this step to end. The caller replaces it."""
-        self._tally = RoundRecord()
-        self._output = StageOutput()
         self._stages: dict[StepStage, Callable[[], StepStage]] = {
             StepStage.ADMIT: self._admit,
             StepStage.ASK: self._ask,
@@ -223,6 +218,10 @@ class Engine:
     def has_work(self) -> bool:
         """Whether the engine has a request that is not parked, or KV transfers left."""
         return bool(self.scheduler.running or self.scheduler.waiting or self._arrived) or self.transfers.has_work
+
+    @property
+    def disk_tier(self) -> DiskTier | None:
+        return self.requests.disk_tier
 
     @property
     def prefix_counts(self) -> PrefixCounts:
@@ -259,7 +258,7 @@ class Engine:
         if files and target.saves_states and limits.offload_bytes < target.state_bytes(cache.slot_tokens):
             logger.warning("--prefix-cache-dir is not used for now, because the machines lack the memory for a state")
             files = None
-        self.disk_tier = DiskTier(files, model, cache, self.contexts) if files else None
+        self.requests.disk_tier = DiskTier(files, model, cache, self.contexts) if files else None
         if self._carried_prefixes is not None:
             for text in reversed(hand_over.import_prefixes(self._carried_prefixes, target, cache)):
                 if self.disk_tier is not None:
@@ -275,8 +274,8 @@ class Engine:
                 raise
         self.model = model
         self.cache = cache
-        self.scheduler.attach_cache(cache)
         self.ahead = StepAhead(self.model_runner, self.rounds, target.rollback, has_fixed_depths=self.planner is None)
+        self.requests.attach_target(target, cache, self.ahead)
         self.transfers = TransferScheduler(
             cache.transfers, self.disk_tier, settings.transfer_time_share, self.scheduler.ready
         )
@@ -304,17 +303,17 @@ class Engine:
             return
         if limits is not None and self._cache_config.enabled and hand_over.can_hand_over(self.model.description):
             running = {text for _, text in self.cache.running.values()}
-            preemptions = self._tally.preemptions
+            preemptions = self._unreported.tally.preemptions
             for sequence in self.scheduler.sequences():
                 self.scheduler.suspend(sequence)
-            self._tally.preemptions = preemptions  # that metric counts only preemptions by a full KV pool
+            self._unreported.tally.preemptions = preemptions  # that metric counts only preemptions by a full KV pool
             token_s = self._prefill_s / self._prefill_tokens if self._prefill_tokens else math.inf
             self._carried_prefixes = hand_over.export_prefixes(self.model, self.cache, limits, running, token_s)
         if self.stage in (StepStage.VERIFY, StepStage.COLLECT, StepStage.JUDGE):
             for _, proposal in self.current_step.batch.decoding:
                 if proposal is not None:
-                    self._tally.discards["target_fault"] += 1
-        self.scheduler.detach_cache()
+                    self._unreported.tally.discards["target_fault"] += 1
+        self.requests.detach_target()
         self.model_runner.detach_target()
         self.stage = StepStage.ADMIT
         self.current_step = EngineStep(ForwardBatch([], []), [])
@@ -325,7 +324,6 @@ class Engine:
         counts = self.prefix_counts
         self._earlier_counts = PrefixCounts(counts.restored, counts.evicted)
         self.has_target = False
-        self.disk_tier = None
         del self.model, self.cache, self.transfers
 
     def run_stage(self, events: Iterable[Event], now_ns: int) -> StageOutput:
@@ -333,29 +331,17 @@ class Engine:
         self.stopwatch.advance(now_ns / NS_PER_S)
         self._arrived.extend(events)
         self.stage = self._stages[self.stage]()
-        self._output.stage = self.stage
-        output = self._output
-        self._output = StageOutput()
+        self._unreported.output.stage = self.stage
+        output = self._unreported.output
+        self._unreported.output = StageOutput()
         return output
 
     def shut_down(self, end: Delta) -> StageOutput:
         """End every request with this delta, also after a stage has raised. The caller then closes the link."""
-        output = self._output
-        scheduler = self.scheduler
-        for sequence in scheduler.sequences():
-            self.prefills.remove_request(sequence)
-            self.rounds.leave(sequence, self._tally)
-            self.ahead.leave(sequence, self._tally)
-            if self.disk_tier is not None:
-                self.disk_tier.stop_loading(sequence)
-            output.outbox.append((scheduler.release(sequence), replace(end, stats=sequence.stats())))
-        output.outbox += [(sink, end) for _, sink in (*scheduler.waiting, *scheduler.parked.values())]
+        self.requests.end_all(end)
+        output = self._unreported.output
         output.outbox += [(event.sink, end) for event in self._arrived if isinstance(event, SubmitRequest)]
-        scheduler.drop_queue()
         self._arrived.clear()
-        self.embeddings.cancel_all()
-        if self._answers is not None:
-            self._answers.close()
         self._report({})
         return output
 
@@ -366,9 +352,9 @@ class Engine:
         while self._arrived:
             event = self._arrived[0]  # it stays queued until handled, so that `shut_down` can find it
             if isinstance(event, CancelRequest):
-                self._cancel(event.request_id, Delta(finish_reason=FINISH_ABORT))
+                self.requests.cancel(event.request_id, Delta(finish_reason=FINISH_ABORT))
             else:
-                self._submit(event)
+                self.requests.submit(event)
             self._arrived.popleft()
         now_s = self.stopwatch.now_s()
         is_quiet = (self.rounds.backoff.is_paused or self._got_all_drafts) and self.scheduler.running
@@ -383,12 +369,12 @@ class Engine:
         if self.embeddings.has_work:
             for sequence, error in self.embeddings.advance(self.model.description):
                 end = Delta(finish_reason=FINISH_ERROR, error=str(error), refused=isinstance(error, ImageError))
-                self._finish(sequence, end, is_kv_valid=True)
-        if self._tally.discards:
+                self.requests.finish(sequence, end, is_kv_valid=True)
+        if self._unreported.tally.discards:
             self._report({})  # there may be no further step to count the drafts of cancelled requests
         if not self.scheduler.ready() or self.transfers.should_wait_for_disk(now_s):
-            self._output.awaits_disk = self.transfers.awaits_disk
-            self._output.awaits_encoder = self.scheduler.awaits_encoder() and not self.transfers.has_work
+            self._unreported.output.awaits_disk = self.transfers.awaits_disk
+            self._unreported.output.awaits_encoder = self.scheduler.awaits_encoder() and not self.transfers.has_work
             return StepStage.ADMIT
         return StepStage.ASK if self.transfers.try_end_gap(now_s) else StepStage.ADMIT
 
@@ -402,28 +388,28 @@ class Engine:
         running = select_with_ready_masks(self.scheduler.ready())
         decoding = [sequence for sequence in running if sequence.decoding]
         batch = ForwardBatch([], self._prefill.chunks(running) if len(decoding) < len(running) else [])
-        due = self.rounds.start(decoding, self._tally, batch.completing() if batch.prefilling else [])
+        due = self.rounds.start(decoding, self._unreported.tally, batch.completing() if batch.prefilling else [])
         self.current_step = EngineStep(batch, due, asked=any(round_.asked for round_ in due))
         if batch.prefilling:
             for sequence, _ in batch.prefilling:
                 if sequence.cached_tokens is None:  # only now is its prefix cache hit certain
                     sequence.cached_tokens = min(sequence.computed, sequence.prompt_length)  # a resumed one has more
-                    self._tally.prefix_queries += sequence.prompt_length
-                    self._tally.prefix_hits += sequence.cached_tokens
-                self._output.outbox += self.prefills.begin_chunk(sequence, self.stopwatch.now_s())
+                    self._unreported.tally.prefix_queries += sequence.prompt_length
+                    self._unreported.tally.prefix_hits += sequence.cached_tokens
+                self._unreported.output.outbox += self.prefills.begin_chunk(sequence, self.stopwatch.now_s())
             self.rounds.prepare([sequence for sequence, _ in batch.prefilling], running, self.contexts)
         return StepStage.WAIT
 
     def _wait(self) -> StepStage:
         if self.current_step.asked:
             self.stopwatch.lap = "link"
-            self._output.awaited = self.current_step.awaited()
+            self._unreported.output.awaited = self.current_step.awaited()
         return StepStage.READ
 
     def _read(self) -> StepStage:
         """Put the valid proposals into the batch. With adaptive depths, cut them to what is worth verifying."""
         step = self.current_step
-        tally = self._tally
+        tally = self._unreported.tally
         if step.awaited():
             return self._wait()
         for round_ in step.due:
@@ -491,13 +477,13 @@ class Engine:
         self.stopwatch.lap = "sample"
         step = self.current_step
         if step.batch.prefilling:
-            self._commit_chunks(step)
+            self._committer.commit_chunks(step)
         for outcome in step.outcomes:
             if outcome.error is None:
-                outcome.count(self._tally, self.planner)
-                self._commit_outcome(outcome)
+                outcome.count(self._unreported.tally, self.planner)
+                self._committer.commit_outcome(outcome)
             else:
-                self._fail(outcome)
+                self.requests.fail(outcome)
         return StepStage.RECORD
 
     def _record(self) -> StepStage:
@@ -510,9 +496,9 @@ class Engine:
         if batch.prefilling:
             self._prefill_tokens += sum(chunk for _, chunk in batch.prefilling)
             self._prefill_s += laps.get("verify", 0.0)
-        is_typical = step.asked and not batch.prefilling and not self._tally.target_only["discarded"]
+        is_typical = step.asked and not batch.prefilling and not self._unreported.tally.target_only["discarded"]
         if self.planner is not None and isinstance(self.link, DraftLink):  # a pool has leases to move in every step
-            self._got_all_drafts = is_typical and not any(self._tally.target_only.values())
+            self._got_all_drafts = is_typical and not any(self._unreported.tally.target_only.values())
         waited_s = laps.get("drafter", 0.0) + laps.get("link", 0.0)
         if self.planner is not None and is_typical and len(batch.decoding) > 1:
             waited_s = max(0.0, waited_s - self.planner.split_overhead_s(len(batch.decoding), batch.decode_rows()))
@@ -520,181 +506,40 @@ class Engine:
         self.groups.record_step(len(batch.decoding), expected_tokens, waited_s, is_typical=is_typical)
         if self.planner is not None and step.outcomes and batch.decoding:
             load = len(batch.decoding) + sum([len(round_.batch.decoding) for round_ in self.rounds.in_flight])
-            self._tally.decode_time = record_decode_time(step, laps, self.planner.profile(), load)
+            self._unreported.tally.decode_time = record_decode_time(step, laps, self.planner.profile(), load)
             if self.rounds.backoff.is_timed and step.is_timed:
                 refused = self.link is not None and "draft_failed" in self.link.counts.discards
                 self.planner.record_timing(step.make_timing(laps, refused=refused))
         if self.rounds.choice is not None and batch.decoding and not batch.prefilling:
-            step.report_to(self.rounds.choice, laps, self._tally.target_only, is_paused=self.rounds.backoff.is_paused)
+            step.report_to(
+                self.rounds.choice, laps, self._unreported.tally.target_only, is_paused=self.rounds.backoff.is_paused
+            )
         self._report(laps)
         for sequence in self.ahead.pop_damaged():
             self.scheduler.suspend(sequence)
-        self.ahead.begin(self._tally)
+        self.ahead.begin(self._unreported.tally)
         return StepStage.ADMIT
 
-    # Helpers for single requests.
-
-    def _submit(self, event: SubmitRequest) -> None:
-        target = self.model.description
-        max_context = self.settings.max_context
-        try:
-            sequence = new_sequence(
-                event.request,
-                self.tokenizer,
-                target.vocab_size,
-                max_context,
-                self._lookup_settings,
-                target.suppressed_ids,
-                lay_out_images(event.request, target),
-            )
-            self.scheduler.add(sequence, event.sink)
-        except ValueError as error:
-            refused = isinstance(error, PolicyError | ImageError)
-            self._output.outbox.append(
-                (event.sink, Delta(finish_reason=FINISH_ERROR, error=str(error), refused=refused))
-            )
-
-    def _on_start(self, sequence: Sequence) -> None:
-        """Set up drafting, the disk tier and images for a request that starts or resumes in a slot."""
-        self.rounds.join(sequence)
-        self.model_runner.add_request(sequence)
-        if self.contexts is not None:
-            self.contexts.begin(sequence, sequence.request.cache_salt)
-        if self._answers is not None:
-            self._answers.begin(sequence)
-        if self.disk_tier is not None:
-            self.disk_tier.add_request(sequence)
-        if sequence.images:
-            self.embeddings.add_request(sequence)
-
-    def _on_stop(self, sequence: Sequence, preempted: bool = False) -> None:
-        """End the drafting, loading and encoding of a request that is about to lose its slot."""
-        if preempted:
-            self._tally.preemptions += 1
-        self.prefills.remove_request(sequence)
-        if self.disk_tier is not None:
-            self.disk_tier.stop_loading(sequence)
-        if sequence.images:
-            self.embeddings.remove_request(sequence)
-        self.rounds.leave(sequence, self._tally)
-        self.ahead.leave(sequence, self._tally)
-        self.model_runner.remove_request(sequence)
-        if self.contexts is not None:
-            if isinstance(self.cache, StateCache):
-                sequence.last_taps = self.contexts.last_taps(sequence, sequence.computed)
-            self.contexts.end(sequence)
-
-    def _commit_chunks(self, step: EngineStep) -> None:
-        row = step.batch.decode_rows()
-        # A prompt costs the worker time, often on the target's cores, so it is sent ahead only if drafts are likely.
-        # Its last chunk goes with the first STEP message, if speculation is not paused by then.
-        sends_ahead = self.rounds.expects_drafts(self.scheduler.sequences())
-        for sequence, chunk in step.batch.prefilling:
-            if self.contexts is not None:
-                assert step.taps is not None
-                taps = step.taps[row : row + chunk]
-                self.contexts.extend(sequence, taps, send=sends_ahead and chunk < sequence.prefill_left)
-            sequence.computed += chunk
-            if sequence.scores_prompt:
-                self.cache.scored_prompts.save(sequence, sequence.computed - chunk)
-            self._output.outbox += self.prefills.commit_chunk(sequence, self.stopwatch.now_s())
-            if sequence.checkpoints:
-                self.cache.save_checkpoints(sequence)
-            row += chunk
-
-    def _commit_outcome(self, outcome: PendingCommit) -> None:
-        sequence = outcome.sequence
-        proposal = outcome.proposal
-        accepted = outcome.accepted
-        length_before = len(sequence.tokens)
-        drafts = proposal.tokens if proposal else []
-        max_grammar_drafts = 0 if sequence.edits is None else self.rounds.max_grammar_drafts(sequence)
-        delta = sequence.commit(
-            drafts, accepted, outcome.token, outcome.logprobs, max_grammar_drafts, outcome.replaced_token
-        )
-        if proposal is not None:
-            delivered_drafts = min(accepted, len(sequence.tokens) - length_before)  # excludes drafts after a stop
-            outcome.steps_without_drafts = max(1, min(1 + outcome.saved_steps, len(sequence.tokens) - length_before))
-            sequence.counters.count_verified(len(proposal.tokens), delivered_drafts, from_lookup=proposal.from_lookup)
-            self._tally.count_verified(len(proposal.tokens), delivered_drafts, from_lookup=proposal.from_lookup)
-            if not proposal.from_lookup and sequence.lease and sequence.lease.worker:
-                sequence.lease.worker.verified += len(proposal.tokens)
-                sequence.lease.worker.accepted += delivered_drafts
-        if isinstance(delta, Delta) and delta.finish_reason is not None:
-            if outcome.taps is not None:
-                # Keep all but the text's last token, as a request without drafts would.
-                committed_tokens = len(sequence.tokens) - length_before
-                self._keep_computed(outcome, length_before, max(0, min(accepted, committed_tokens - 1)))
-            self._finish(sequence, delta)
-            return
-        self._keep_computed(outcome, length_before, accepted)
-        if sequence.checkpoints:
-            self.cache.save_checkpoints(sequence, len(sequence.tokens) - length_before)
-        sequence.last_accepted = accepted if proposal and not proposal.from_lookup else None
-        _, sink = self.scheduler.running[sequence.request.request_id]
-        self._output.outbox.append((sink, delta))
-        if outcome.replaced_token is not None:
-            self.ahead.leave(sequence, self._tally)
-
-    def _keep_computed(self, outcome: PendingCommit, length_before: int, accepted: int) -> None:
-        """Keep the KV entries and taps of the anchor and `accepted` drafts. The anchor ends at `length_before`."""
-        if self.contexts is not None and outcome.taps is not None:
-            extend = self.contexts.extend_lazily if self.rounds.backoff.is_paused else self.contexts.extend
-            extend(outcome.sequence, outcome.taps[: accepted + 1])
-        outcome.sequence.computed = length_before + accepted
-
-    def _fail(self, outcome: PendingCommit) -> None:
-        error = outcome.error
-        if isinstance(error, ResidualIdentityError):
-            self._tally.residual_identity_failures += 1
-        if outcome.proposal is not None:
-            self._tally.discards["target_fault"] += 1
-        refused = isinstance(error, NothingLeftError | GrammarError)
-        self._finish(outcome.sequence, Delta(finish_reason=FINISH_ERROR, error=str(error), refused=refused))
-
-    def _cancel(self, request_id: str, end: Delta) -> None:
-        """End a running or waiting request. Its KV entries are valid, so they stay cached.
-
-        Its last delta has the text that was held back, which a client may still want as a partial answer.
-        """
-        if request_id in self.scheduler.running:
-            sequence, _ = self.scheduler.running[request_id]
-            self._finish(sequence, replace(end, text=sequence.text.flush()), is_kv_valid=True)
-        elif (waiting := self.scheduler.withdraw(request_id)) is not None:
-            sequence, sink = waiting
-            self._output.outbox.append((sink, replace(end, text=sequence.text.flush(), stats=sequence.stats())))
-
-    def _finish(self, sequence: Sequence, end: Delta, *, is_kv_valid: bool = False) -> None:
-        """Free everything that the request holds, and tell its client.
-
-        After an error its KV entries may be NaN, so they stay cached only with `is_kv_valid`.
-        """
-        self._on_stop(sequence)
-        if sequence.lookup is not None and end.finish_reason != FINISH_ERROR:
-            sequence.lookup.finish()
-        sink = self.scheduler.release(sequence, keep=is_kv_valid or end.finish_reason != FINISH_ERROR)
-        self._output.outbox.append((sink, replace(end, stats=sequence.stats())))
-
-    # Helpers for the whole step.
+    # Helpers of the stages.
 
     def _shrink_batch(self, batch: ForwardBatch) -> None:
         """Fail the largest request after running out of memory, and preempt requests that cannot repeat the pass."""
         sequence, proposal = batch.drop_largest()
-        self._fail(PendingCommit(sequence, proposal, None, error=MemoryError(OUT_OF_MEMORY_MESSAGE)))
+        self.requests.fail(PendingCommit(sequence, proposal, None, error=MemoryError(OUT_OF_MEMORY_MESSAGE)))
         if self.model.description.rollback is None:
             return  # a pass writes only uncommitted KV entries, so it can run again
         # The pass may have advanced the recurrent states of some layers. So all resume from their last saved states.
         while batch.decoding or batch.prefilling:
             sequence, proposal = batch.drop_largest()
             if proposal:
-                self._tally.discards["target_fault"] += 1
+                self._unreported.tally.discards["target_fault"] += 1
             sequence.lost_state = True
             self.scheduler.suspend(sequence)
 
     def _report(self, laps: dict[str, float]) -> None:
         if self.link is not None and self.link.counts.discards:
-            self._tally.discards += self.link.counts.discards
+            self._unreported.tally.discards += self.link.counts.discards
             self.link.counts.discards.clear()
-        self._tally.stage_seconds = laps
-        self._output.record = self._tally
-        self._tally = RoundRecord()
+        self._unreported.tally.stage_seconds = laps
+        self._unreported.output.record = self._unreported.tally
+        self._unreported.tally = RoundRecord()

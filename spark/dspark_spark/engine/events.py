@@ -74,3 +74,10 @@ class StageOutput(Struct):
         deltas = [(sink, delta if isinstance(delta, Delta) else delta()) for sink, delta in self.outbox]
         self.outbox[:] = deltas
         return deltas
+
+
+class Unreported(Struct):
+    """What the engine has not yet handed to its caller. It replaces each field when it does."""
+
+    output: StageOutput
+    tally: RoundRecord

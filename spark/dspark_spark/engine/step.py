@@ -1,10 +1,7 @@
 """The data that the stages of an engine step share.
 
 Nothing here changes the text of a request. The engine's COMMIT stage applies the outcomes, and `engine` describes the
-other stages.
-
- *Laps* are the seconds of each phase of the step, by
-name. The stages' names are in capitals.
+other stages. *Laps* are the seconds of each phase of the step, by name. The stages' names are in capitals.
 """
 
 from collections import Counter, abc

@@ -117,13 +117,13 @@ def household(write_model):
 def counting_prefill(engine):
     """Yield a list that receives the size of every prefill chunk that is computed."""
     chunks = []
-    commit = engine._commit_chunks
+    commit = engine._committer.commit_chunks
 
     def count_and_commit(step):
         chunks.extend(chunk for _, chunk in step.batch.prefilling)
         commit(step)
 
-    with patch.object(engine, "_commit_chunks", count_and_commit):
+    with patch.object(engine._committer, "commit_chunks", count_and_commit):
         yield chunks
 
 

@@ -11,7 +11,7 @@ from dspark.app.cli import main
 from dspark.images import encoder
 from dspark_spark.drafting.choice import drafter_choice, rules
 from dspark_spark.drafting.choice.throughput import StepSample
-from dspark_spark.engine import engine
+from dspark_spark.engine import request_lifecycle
 from dspark_spark.engine.image_embeddings import ImageEmbeddings
 from tests.lab.steady_depth import steady_depth
 
@@ -54,7 +54,7 @@ if __name__ == "__main__":
         mock.patch.object(drafter_choice, "ChoiceRules", SteadyRules),
         mock.patch.dict(vars(rules), WAITS_S),
         mock.patch.object(rules, "BASELINE_STEPS", 0),  # a fault of the paired machine would miss it meanwhile
-        mock.patch.object(engine, "ImageEmbeddings", FewEmbeddings),
+        mock.patch.object(request_lifecycle, "ImageEmbeddings", FewEmbeddings),
         mock.patch.object(encoder, "MAX_REMEMBERED_FILES", REMEMBERED_IMAGE_FILES),
     ):
         main()

@@ -19,7 +19,7 @@ import pytest
 
 from dspark.models.engines.packed import rows, states
 from dspark.models.engines.packed.rings import PackedRings
-from dspark_spark.engine import engine
+from dspark_spark.engine import request_lifecycle
 from dspark_spark.engine.host_runner import HostRunner
 from tests.lab.differential.models import MODELS
 from tests.lab.differential.reference import check_answers
@@ -143,8 +143,10 @@ def restore_windows_without_their_entries(monkeypatch):
 
 
 def ignore_cache_salts(monkeypatch):
-    new_sequence = engine.new_sequence
-    monkeypatch.setattr(engine, "new_sequence", lambda asked, *rest: new_sequence(replace(asked, cache_salt=""), *rest))
+    new_sequence = request_lifecycle.new_sequence
+    monkeypatch.setattr(
+        request_lifecycle, "new_sequence", lambda asked, *rest: new_sequence(replace(asked, cache_salt=""), *rest)
+    )
 
 
 def accept_every_draft(monkeypatch):

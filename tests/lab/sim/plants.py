@@ -45,11 +45,12 @@ from dspark_spark.engine.cache.index import CachedText
 from dspark_spark.engine.cache.pool import KVPool
 from dspark_spark.engine.cache.prefix_cache import PrefixCache
 from dspark_spark.engine.cache.transfers import Location, TransferQueue
+from dspark_spark.engine.commit import Committer
 from dspark_spark.engine.draft_rounds import DraftRounds
-from dspark_spark.engine.engine import Engine
 from dspark_spark.engine.pacing.account import DraftAccount
 from dspark_spark.engine.prompt_lookup import choice
 from dspark_spark.engine.prompt_lookup.proposer import PredictionCursor
+from dspark_spark.engine.request_lifecycle import RequestLifecycle
 from dspark_spark.engine.sequence import Sequence
 from dspark_spark.ranks.named_caches import NamedCaches
 from dspark_spark.ranks.plans import CopyRows
@@ -278,24 +279,24 @@ def _no_quarantine() -> list[Change]:
 
 
 def _rejected_taps() -> list[Change]:
-    commit = Engine._commit_outcome
+    commit = Committer.commit_outcome
 
-    def from_the_end(self: Engine, outcome: Any) -> None:
+    def from_the_end(self: Committer, outcome: Any) -> None:
         if outcome.taps is not None:
             outcome.taps = outcome.taps[-1 - outcome.accepted :]
         commit(self, outcome)
 
-    return [(Engine, "_commit_outcome", from_the_end)]
+    return [(Committer, "commit_outcome", from_the_end)]
 
 
 def _waiting_stays() -> list[Change]:
-    cancel = Engine._cancel
+    cancel = RequestLifecycle.cancel
 
-    def running_only(self: Engine, request_id: str, end: Delta) -> None:
+    def running_only(self: RequestLifecycle, request_id: str, end: Delta) -> None:
         if request_id in self.scheduler.running:
             cancel(self, request_id, end)
 
-    return [(Engine, "_cancel", running_only)]
+    return [(RequestLifecycle, "cancel", running_only)]
 
 
 # Adaptive depth
