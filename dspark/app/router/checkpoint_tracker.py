@@ -7,7 +7,8 @@ A replica that has missed the end of a pause catches up in the same way.
 
 import asyncio
 import logging
-from collections.abc import Collection, Mapping
+import time
+from collections.abc import Callable, Collection, Mapping
 from typing import Any, NamedTuple
 
 import msgspec
@@ -49,6 +50,7 @@ class _LatestCheckpoint(NamedTuple):
 class _TrainedReplica(NamedTuple):
     link: ReplicaLink
     first_weights_digest: str
+    reported_weights_digest: str
 
 
 def needs_replica(answer: GatedAnswer) -> bool:
@@ -65,9 +67,13 @@ class _FleetGate(AnswerGate):
 
 
 class CheckpointTracker:
-    """The state of one fleet whose replicas have `--weights-dir`. Only the router's event loop may use it."""
+    """The state of one fleet whose replicas have `--weights-dir`. Only the router's event loop may use it.
 
-    def __init__(self) -> None:
+    `suspend` keeps requests from the replica with a URL until its next report.
+    """
+
+    def __init__(self, suspend: Callable[[str], None]) -> None:
+        self._suspend = suspend
         self.gate: AnswerGate = _FleetGate(EndpointSettings())
         self.reload_lock = asyncio.Lock()
         self._replicas: dict[str, _TrainedReplica] = {}
@@ -86,14 +92,15 @@ class CheckpointTracker:
             return
         state = msgspec.convert(facts[api.CHECKPOINT_FACT], api.CheckpointState)
         first_weights_digest = str(facts[FIRST_WEIGHTS_FACT])
-        self._replicas[link.url] = _TrainedReplica(link, first_weights_digest)
         weights_digest = str(facts[WEIGHTS.fact])
+        self._replicas[link.url] = _TrainedReplica(link, first_weights_digest, weights_digest)
         latest = self._latest.get(first_weights_digest)
         if state.weights_path is not None and (latest is None or state.serial > latest.serial):
             # During the router's own reload, the first replica to finish must not make the others look behind.
             if not self.reload_lock.locked():
                 reported = _LatestCheckpoint(state.serial, state.weights_path, weights_digest)
                 self._latest[first_weights_digest] = reported
+                self._suspend_outdated(first_weights_digest, weights_digest)
         elif latest is not None and weights_digest != latest.weights_digest:
             if not self._key_headers:
                 remedy = "load it again, since this router has not seen the trainer's key"
@@ -139,13 +146,22 @@ class CheckpointTracker:
     async def reload_all(self, fields: api.ReloadRequest, key_headers: Headers) -> dict[str, CallOutcome]:
         """Load a checkpoint on all replicas. It is the latest if any has loaded it. Hold `reload_lock` for this."""
         self._key_headers = key_headers
-        serial = 1 + max((latest.serial for latest in self._latest.values()), default=0)
+        known_serial = max((latest.serial for latest in self._latest.values()), default=0)
+        # The time also outranks the serial of a replica that has not reported since this router started.
+        serial = max(known_serial + 1, time.time_ns() // 1_000_000)
         outcomes = await self.call_all(_make_reload_call(fields, serial, key_headers))
         for url, replica in self._replicas.items():
             if isinstance(answer := outcomes.get(url), dict):
                 latest = _LatestCheckpoint(serial, fields.kwargs.weights_path, answer["results"][0]["weights_digest"])
                 self._latest[replica.first_weights_digest] = latest
         return outcomes
+
+    def _suspend_outdated(self, first_weights_digest: str, weights_digest: str) -> None:
+        """Suspend the replicas that have reported other weights before those with `weights_digest` became known."""
+        for url, replica in self._replicas.items():
+            is_same_model = replica.first_weights_digest == first_weights_digest
+            if is_same_model and replica.reported_weights_digest != weights_digest:
+                self._suspend(url)
 
     async def _catch_up(self, link: ReplicaLink, latest: _LatestCheckpoint) -> None:
         fields = api.ReloadRequest("reload_weights", api.ReloadArguments(latest.weights_path))

@@ -79,7 +79,7 @@ class ReplicaFleet:
         self.has_language_model = False
         self.last_cards: list[dict[str, Any]] = []
         """What a replica has last listed in /v1/models."""
-        self.checkpoints = CheckpointTracker()
+        self.checkpoints = CheckpointTracker(lambda url: self.suspend(self.scheduler.replicas[url]))
         self._resources = resources
         self._links: dict[str, ReplicaLink] = {}
         self._poll_tasks: dict[str, asyncio.Task[None]] = {}

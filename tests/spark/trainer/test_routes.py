@@ -83,7 +83,7 @@ class Router:
 
     def __init__(self, replicas, answer=None):
         self.suspended = []
-        tracker = CheckpointTracker()
+        tracker = CheckpointTracker(lambda _url: None)
         scheduler = SimpleNamespace(replicas={replica.url: replica for replica in replicas})
         fleet = SimpleNamespace(checkpoints=tracker, scheduler=scheduler, suspend=self.suspended.append)
         for replica in replicas:
@@ -169,11 +169,35 @@ def test_a_replica_that_misses_a_resumption_gets_it_when_it_returns(pauses_again
 
 
 def test_a_restarted_router_says_how_a_replica_gets_the_checkpoint():
-    tracker = CheckpointTracker()
+    tracker = CheckpointTracker(lambda _url: None)
     loaded = {api.CHECKPOINT_FACT: {"serial": 1, "weights_path": "step-1"}, WEIGHTS.fact: "new"}
     tracker.check_report(Replica("updated"), FIRST_FACTS | loaded)
     with pytest.raises(ConnectionError, match="step-1: load it again"):
         tracker.check_report(Replica("restarted"), FIRST_FACTS)
+
+
+def test_a_restarted_router_suspends_a_replica_as_soon_as_another_reports_a_later_checkpoint():
+    suspended_urls = []
+    tracker = CheckpointTracker(suspended_urls.append)
+    loaded = {api.CHECKPOINT_FACT: {"serial": 1, "weights_path": "step-1"}, WEIGHTS.fact: "new"}
+    tracker.check_report(Replica("behind"), FIRST_FACTS)
+    tracker.check_report(Replica("another model"), FIRST_FACTS | {FIRST_WEIGHTS_FACT: "other", WEIGHTS.fact: "other"})
+    tracker.check_report(Replica("updated"), FIRST_FACTS | loaded)
+    tracker.check_report(Replica("updated too"), FIRST_FACTS | loaded)
+    assert suspended_urls == ["behind"]
+
+
+def test_a_replica_that_a_restarted_router_has_not_seen_does_not_bring_an_older_checkpoint_back():
+    async def run():
+        restarted = Replica("restarted")
+        restarted.loading.set_result(None)
+        router = Router([restarted])
+        assert (await router.client.post("/collective_rpc", json=RELOAD)).status_code == 200
+        older = {api.CHECKPOINT_FACT: {"serial": 5, "weights_path": "step-0"}, WEIGHTS.fact: "older"}
+        with pytest.raises(ConnectionError, match="has not loaded the checkpoint step-1"):
+            router.tracker.check_report(Replica("was frozen"), FIRST_FACTS | older)
+
+    asyncio.run(run())
 
 
 def test_a_router_aborts_a_request_of_its_queue_once_a_replica_has_it():
