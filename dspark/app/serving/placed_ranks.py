@@ -55,7 +55,7 @@ class PlacedRanks(PartSource):
         if not self._place.owns_group:  # a supervisor may be restarting it, and clients must learn when to retry
             server.report_wait("its ranks are joining and loading the model")
         try:
-            with self._process.joined(is_stuck) as group:
+            with self._process.joined(is_stuck, before_exit=server.end_stuck_requests) as group:
                 self._group = group
                 group.heartbeats.draining = server.is_draining
                 yield TargetPlacement(Pipeline(group, self._place.local_size) if self._place.is_pipeline else group)

@@ -63,11 +63,13 @@ class RankProcess:
     """Whether rank 0 and its children leave standard output alone, for a command that prints its result there."""
 
     @contextmanager
-    def joined(self, is_stuck: Callable[[], bool] = lambda: True) -> Iterator[RankGroup]:
+    def joined(
+        self, is_stuck: Callable[[], bool] = lambda: True, before_exit: Callable[[str], None] = lambda reason: None
+    ) -> Iterator[RankGroup]:
         """Join a new group for the duration of the block.
 
         If the block is still running shortly after the group has ended, and `is_stuck()` is true, the process exits.
-        Nothing else can end a thread that hangs in a compute kernel.
+        Nothing else can end a thread that hangs in a compute kernel. `before_exit` first gets the reason.
         """
         options = self.place.options
         is_child_of_rank_0 = options.local_rank > 0 and self.place.is_one_node
@@ -75,6 +77,7 @@ class RankProcess:
 
         def end_if_stuck(reason: str) -> None:
             if not has_left_block.wait(_FOLLOWER_GRACE_S if self.place.rank else _LEADER_GRACE_S) and is_stuck():
+                before_exit(reason)
                 _exit(reason)
 
         with ExitStack() as stack:

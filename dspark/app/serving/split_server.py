@@ -26,7 +26,7 @@ from dspark.app.serving import ports
 from dspark.app.serving.endpoints import BoundEndpoint
 from dspark.app.serving.loss_limit import LossLimit
 from dspark.app.serving.verifier_setup import VerifierRunner
-from dspark.errors import GroupBrokenError, UserError
+from dspark.errors import GroupBrokenError, HungError, UserError
 from dspark.process.memory import garbage
 from dspark.startup.cache_limits import CacheLimits
 from dspark_spark.http.placeholder import PlaceholderServer
@@ -185,6 +185,12 @@ class SplitServer:
             if not self.is_draining:
                 self._start_placeholder(reason)
             spark.engine.fail(GroupBrokenError(reason))
+
+    def end_stuck_requests(self, reason: str) -> None:
+        """Give the clients of an engine that hangs their errors, since the process is about to exit."""
+        if (spark := self._spark) is not None and spark.engine.alive:
+            spark.engine.announce_hang(HungError(reason))
+            time.sleep(LAST_ANSWERS_S)
 
     @property
     def is_engine_alive(self) -> bool:

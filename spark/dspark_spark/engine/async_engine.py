@@ -123,7 +123,7 @@ class EngineBridge:
                 loop.call_soon_threadsafe(_put_into_queues, outbox)
 
     def _end_requests(self, error: HungError) -> None:
-        """End all requests of an engine that hangs. This runs in the watchdog's thread."""
+        """End all requests of an engine that hangs. Any thread may call this."""
         for deltas, loop in self._open_requests.copy().items():
             with contextlib.suppress(RuntimeError):  # the loop has closed
                 loop.call_soon_threadsafe(deltas.put_nowait, describe_failure(error))

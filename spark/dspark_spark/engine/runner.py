@@ -66,7 +66,7 @@ class EngineRunner:
     """Drives the `Engine` in `core`. Every public method but `step` is safe from any thread.
 
     The callbacks in `on_delivered` run in the engine's thread, once the sinks have got all deltas of a step.
-    The callbacks in `on_hang` run in the watchdog's thread, and must end the requests, since the engine cannot.
+    The callbacks in `on_hang` run in another thread, and must end the requests, since the engine cannot.
     `expected_times` tells the watchdog, which detects a hung engine, how long a step may take.
     """
 
@@ -134,6 +134,11 @@ class EngineRunner:
     def fail(self, error: Exception) -> None:
         """End the loop as if a step had raised `error`, also while it is idle."""
         self.failure = self._hang_error or error
+
+    def announce_hang(self, error: HungError) -> None:
+        """Call `on_hang`, which ends the requests without the engine's thread. The process must then exit."""
+        for notify in self.on_hang:
+            notify(error)
 
     @property
     def alive(self) -> bool:
@@ -240,8 +245,7 @@ class EngineRunner:
         self.failure = error
         self._inbox.close()
         self._tasks.close()
-        for notify in self.on_hang:
-            notify(error)
+        self.announce_hang(error)
 
     def _serve(self) -> None:
         """Run steps until `stop`, and replace the target whenever it is lost."""
