@@ -68,7 +68,7 @@ async def leave_service(
         if _can_move_streams(shared, runner):
             shared.say(f"{runner.name} {lateness} to stop: any streams that it still had move to other replicas")
         else:
-            shared.say(f"warning: {runner.name} has cut the requests that {lateness}")
+            shared.say(f"warning: {runner.name} {lateness} to stop, and has cut any requests that it still had")
 
 
 async def change_pools(shared: ClusterContext, group: ReplicaRunner, pools: tuple[str, ...]) -> None:

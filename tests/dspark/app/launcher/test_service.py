@@ -188,5 +188,5 @@ def test_a_stream_that_outlasts_stop_s_gets_an_error_and_the_operator_a_warning(
     ):
         reading = clients.submit(stream.read)
         wait_until(lambda: user.replica()["engine"]["load"]["kv_cache_usage"] > 0, PATIENCE_S)
-        assert "main has cut the requests that took more than 1 s" in user.run("stop").stdout
+        assert "main took more than 1 s (deadlines.stop_s) to stop, and has cut" in user.run("stop").stdout
     assert b"server_shutdown" in reading.result()[-400:]
