@@ -189,7 +189,8 @@ class SplitServer:
     def end_stuck_requests(self, reason: str) -> None:
         """Give the clients of an engine that hangs their errors, since the process is about to exit."""
         if (spark := self._spark) is not None and spark.engine.alive:
-            spark.engine.announce_hang(HungError(reason))
+            for notify in spark.engine.on_hang:
+                notify(HungError(reason))
             time.sleep(LAST_ANSWERS_S)
 
     @property

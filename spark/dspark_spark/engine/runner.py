@@ -135,11 +135,6 @@ class EngineRunner:
         """End the loop as if a step had raised `error`, also while it is idle."""
         self.failure = self._hang_error or error
 
-    def announce_hang(self, error: HungError) -> None:
-        """Call `on_hang`, which ends the requests without the engine's thread. The process must then exit."""
-        for notify in self.on_hang:
-            notify(error)
-
     @property
     def alive(self) -> bool:
         """Whether the loop has been started, and has neither ended nor hung."""
@@ -245,7 +240,8 @@ class EngineRunner:
         self.failure = error
         self._inbox.close()
         self._tasks.close()
-        self.announce_hang(error)
+        for notify in self.on_hang:
+            notify(error)
 
     def _serve(self) -> None:
         """Run steps until `stop`, and replace the target whenever it is lost."""
