@@ -311,9 +311,11 @@ def status_text(status: dict[str, Any]) -> str:
     notes = _describe_changes(status) if status["state"] == "running" else []
     silent_hosts = status.get("silent_hosts", {}) if status["replicas"] else {}
     notes += [f"warning: no contact with host {host}: {why}" for host, why in silent_hosts.items()]
+    backends = [backend for router in status["replicas"].values() for backend in router.get("backends", ())]
+    router_problems = {backend["backend_id"]: backend["problem"] for backend in backends if "problem" in backend}
     for name, replica in status["replicas"].items():
-        if replica.get("objection"):
-            notes.append(f"warning: {name} gets no requests, because {replica['objection']}")
+        if problem := replica.get("objection") or router_problems.get(replica.get("backend_id")):
+            notes.append(f"warning: {name} gets no requests, because {escape_line(problem)}")
         if replica["why"]:
             failure, *output = replica["why"].splitlines()
             shown_lines = [line for line in output if replica["state"] == "failed" or "dspark: " in line]

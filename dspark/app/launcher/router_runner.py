@@ -48,6 +48,11 @@ class RouterBackends:
         models = self._shared.list_models()
         return [_describe_model(runners) for runners in models] if len(models) > 1 else []
 
+    def find_problem(self, group: ReplicaRunner) -> str:
+        """Return why the router has last found a replica unfit for requests, or "" if it has not said."""
+        status = self.statuses.get(group.backend_id) if group.backend_id is not None else None
+        return status.get("problem", "") if status else ""
+
     def is_up(self, group: ReplicaRunner) -> bool:
         """Return whether the router last reported a replica as healthy."""
         return group.backend_id in self.statuses and self.statuses[group.backend_id]["is_up"]
@@ -171,6 +176,8 @@ class RouterRunner(ReplicaRunner):
                 return  # it gets all backends when it restarts, and must not hold up the others
             if time.monotonic() > deadline:
                 url = group.routed_address
+                if problem := self.backends.find_problem(group):
+                    raise UserError(f"{self.name} does not use {group.name} at {url}: {problem}")
                 raise UserError(f"{self.name} does not reach {group.name} at {url}: see `dspark logs router`")
             await asyncio.sleep(POLL_S)
 

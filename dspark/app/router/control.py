@@ -20,7 +20,7 @@ import tempfile
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any, TypedDict, cast
+from typing import Any, NotRequired, TypedDict, cast
 
 MODULE = "dspark.app.router.program"
 CONTROL_SOCKET = "router.sock"
@@ -45,6 +45,8 @@ class BackendStatus(TypedDict):
     is_up: bool
     """Whether it gets new requests, and has passed its latest health check."""
     open_requests: int
+    problem: NotRequired[str]
+    """Why it has failed its latest health check, if it has."""
 
 
 class RouterStatus(TypedDict):

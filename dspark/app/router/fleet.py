@@ -148,15 +148,14 @@ class ReplicaFleet:
     async def _poll_reports(self, replica: ReplicaState) -> None:
         """Give the scheduler the replica's report at each interval, or None if it is down, and log each change."""
         reporter = ReplicaReporter(self._links[replica.url], self.timing.report_timeout_s, self.checkpoints)
-        logged_problem = None
         while True:
             problem = await self._poll_once(replica, reporter)
             if part := replica.outvoted_part:
                 problem = f"its {part.title} differ from the other replicas': restart it with their {part.files}"
-            if problem != logged_problem:
+            if problem != replica.problem:
                 state = f"gets no requests: {problem}" if problem else "gets requests again"
                 logger.info("replica %d%s at %s %s", replica.backend_id, self.of_model, replica.url, state)
-                logged_problem = problem
+                replica.problem = problem
             self._first_reports[replica.url].set()
             await asyncio.sleep(max(self.timing.report_interval_s, self._resources.replica_count / _MAX_REPORTS_PER_S))
 

@@ -92,6 +92,8 @@ class RouterModels:
             status = backends.setdefault(replica.backend_id, empty_status)
             status["is_up"] |= replica.is_up
             status["open_requests"] += replica.open_requests
+            if replica.is_listed and replica.problem and not replica.is_up:
+                status["problem"] = replica.problem
         sorted_backends = [backends[backend_id] for backend_id in sorted(backends)]
         waiting_requests = sum(len(scheduler.queue) for scheduler in schedulers)
         return RouterStatus(backends=sorted_backends, waiting_requests=waiting_requests)

@@ -95,6 +95,8 @@ class ReplicaState:
     """Whether it gets new requests. A withdrawn replica only finishes its open requests."""
     report: LoadReport | None = None
     """The latest report, or None while it is down."""
+    problem: str | None = None
+    """Why its latest report keeps requests from it, if it does."""
     outvoted_part: IdentityPart | None = None
     """The part of its model that differs from the majority's among its target's replicas, if any does."""
     open_requests: int = 0
