@@ -428,6 +428,7 @@ class _ClusterFileReader:
             group = cluster.services[name]
             self._check_method(cluster, group, section)
             self._check_pools(cluster, group, section)
+            self._check_training(cluster, group, section)
 
     def check_encryption(self, cluster: ClusterSpec) -> None:
         """Refuse links between hosts that cannot be encrypted, unless the file states that the network is private."""
@@ -457,6 +458,17 @@ class _ClusterFileReader:
                 raise section.value.error(f"{method} runs in a worker: add `workers: {{pool: {{drafter: MODEL}}}}`")
             if cluster.chooses_drafter(group):
                 raise section.value.error("give its pool a `drafter`, or leave `method` out to let dspark choose")
+
+    def _check_training(self, cluster: ClusterSpec, group: ServiceSpec, section: FileSection) -> None:
+        """Refuse a group that could answer with the weights of the start after a trainer has loaded others."""
+        groups_of_model = cluster.list_groups_of_model(group)
+        if "--weights-dir" not in group.options:
+            if trained := [other.name for other in groups_of_model if "--weights-dir" in other.options]:
+                problem = f"it would go on with the weights of the start when {trained[0]} loads a checkpoint"
+                raise section.value.error(f"{problem}: give it a `weights_dir` too, or another `served_model_name`")
+        elif cluster.backend == "kubernetes" and not groups_of_model:
+            problem = "a pod that Kubernetes replaces would answer with the weights of the start"
+            raise section.error("weights_dir", f"{problem}: put this group behind a `router`")
 
     def _check_pools(self, cluster: ClusterSpec, group: ServiceSpec, section: FileSection) -> None:
         """Refuse a group that has too many workers, or disagrees with a pool on the keys or the drafter."""

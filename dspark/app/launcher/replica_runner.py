@@ -50,7 +50,6 @@ class ClusterContext:
         log: takes a role's name and a line of its output.
         backend_watchers: an event for each router's runner, which `wake_routers` sets and that runner clears.
         salt: makes the fingerprints of API keys useless outside this launch.
-        launch_id: tells this launch's records of checkpoints from those of earlier launches.
         router_secret: the secret of this launch's routers and verifiers.
         remedy: what to tell the user about inconsistent replicas, if there is no cluster file to change.
         tells_models_apart: whether any file of this launch has given the router several models. Until then, all its
@@ -64,7 +63,6 @@ class ClusterContext:
     runners: list[ReplicaRunner] = field(default_factory=list)
     backend_watchers: set[asyncio.Event] = field(default_factory=set)
     salt: str = field(default_factory=secrets.token_hex)
-    launch_id: str = field(default_factory=secrets.token_hex)
     router_secret: str = field(default_factory=secret_files.generate, repr=False)
     remedy: str = ""
     tells_models_apart: bool = False
@@ -110,6 +108,7 @@ class ReplicaRunner:
         layout: the cluster as it was when the user last started this replica.
         replica: this replica in that layout.
         name: its name in the latest cluster file. It can change when other replicas come or go.
+        checkpoint_record_id: names its record of a trainer's checkpoint. Unlike `name`, it stays, and is never reused.
         pools: the pools that this group uses now.
         is_listed: whether it is offered new work: a worker by the groups' workers files, and a group by the router.
         backend_id: its number as a router backend, or None if it is not behind a router.
@@ -126,6 +125,7 @@ class ReplicaRunner:
         self.layout = layout
         self.replica = replica
         self.name = replica.name
+        self.checkpoint_record_id = secrets.token_hex(8)
         self.pools = replica.service.pools
         self.backend_id: int | None = None
         self.routed_address = ""
@@ -303,8 +303,8 @@ class ReplicaRunner:
         advice = self._first_advice or advising.advise(self, self._shared.list_replicas_of_model(self))
         variables = advice.as_variables() | command.env
         if self.replica.service.kind == SPARK:
-            record_file = self.layout.checkpoint_record_file(self.replica)
-            variables |= checkpoint_record.make_variables(record_file, self._shared.launch_id)
+            record_file = self.layout.checkpoint_record_file(self.replica, self.checkpoint_record_id)
+            variables[checkpoint_record.FILE_VARIABLE] = record_file
         return self._shared.with_router_secret(RoleCommand(command.argv, variables), self.replica)
 
     async def _while_alive(self, work: Coroutine[Any, Any, None]) -> None:

@@ -134,9 +134,9 @@ class ClusterLayout:
         suffix = "spare.workers" if self.uses_spare_files else "workers"
         return f"{self.sites[group.ranks[0]].state}/{group.name}.{suffix}"
 
-    def checkpoint_record_file(self, group: ReplicaSpec) -> str:
+    def checkpoint_record_file(self, group: ReplicaSpec, record_id: str) -> str:
         """Return the path at which a verifier replica records a trainer's latest checkpoint, on its first host."""
-        return f"{self.sites[group.ranks[0]].state}/{group.name}.checkpoint"
+        return f"{self.sites[group.ranks[0]].state}/{record_id}.checkpoint"
 
     def workers_text(
         self, group: ReplicaSpec, workers: Mapping[str, ServiceSpec], started_for: Sequence[str | None] = ()

@@ -338,6 +338,7 @@ class SupervisedRollout:
         runners.insert(runners.index(predecessor), runners.pop())
         successor.is_listed = False
         successor.admitted_profile = predecessor.admitted_profile
+        successor.checkpoint_record_id = predecessor.checkpoint_record_id
         advice = replace(_advise(self._shared, successor), predecessor_ram_bytes=room.predecessor_ram_bytes)
         try:
             await _run_unless_aborted(self._abort, successor.start(advice))

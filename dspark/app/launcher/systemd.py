@@ -22,6 +22,7 @@ from dspark.app.launcher.cluster import (
     ReplicaSpec,
 )
 from dspark.app.launcher.role_commands import ClusterLayout, HostSite, comparison_variables, fixed_ports
+from dspark.app.serving import checkpoint_record
 from dspark.app.serving.common_kv import MAX_PEER_URLS, ReplicaKvAdvice
 from dspark.errors import UserError
 from dspark.process.access import secret_files
@@ -155,6 +156,9 @@ def _build_unit_lines(layout: ClusterLayout, replica: ReplicaSpec, rank: int, si
     with_copied_keys = ReplicaSpec(replace(replica.service, options=options), replica.index)
     command = layout.command(with_copied_keys, rank, {"--folder": f"/run/{unit}"})
     env = _advise(layout, replica).as_variables() | comparison_variables(layout.cluster, replica.service) | command.env
+    if "--weights-dir" in options:
+        lines.append("RuntimeDirectoryPreserve=restart")  # only a stop or a reboot deletes the record
+        env[checkpoint_record.FILE_VARIABLE] = f"/run/{unit}/checkpoint"
     lines += [f"Environment={_quoted(f'{name}={value}')}" for name, value in env.items()]
     words = list(command.argv)
     if "/" in words[0]:  # systemd refuses a relative path, such as .venv/bin/python
