@@ -16,7 +16,7 @@ from dspark.native import kernels
 from dspark.native.loader import VARIABLE, NativeLibrarySpec, Signatures
 from dspark.process.hardware import topology
 
-INTERFACE = 30
+INTERFACE = 31
 """The ABI version, which must equal INTERFACE in step.c."""
 # These mirror the C constants of the same names.
 BLOCK = 32  # the inputs that share one scale
@@ -328,11 +328,9 @@ class PassArgs(ctypes.Structure):
         ("logit_count", _LONG),
         ("group", ctypes.POINTER(RankGroup)),
         ("mtp_hidden", _POINTER),
-        ("work_ns", ctypes.POINTER(_LONG)),
         ("images", ctypes.POINTER(ImageInputs)),
         ("ngram_embeddings", _POINTER),
         ("streams", _POINTER),
-        ("expert_bytes", ctypes.POINTER(_LONG)),
         ("tree", ctypes.POINTER(TreeInputs)),
         ("residual_input", _POINTER),
         ("residual_output", _POINTER),
@@ -498,7 +496,6 @@ _SIGNATURES: Signatures = {
     "dspark_exchange_bytes": ((_LONG,), _LONG),
     "dspark_exchange_sum": ((_POINTER, _POINTER, _LONG), _INT),
     "dspark_exchange_gather": ((_POINTER, _POINTER, _LONG), _INT),
-    "dspark_step_benchmark_multiply": ((_INT, _LONG, _INT, _INT), None),
     "dspark_step_interleave": ((_POINTER, _SIZE, _POINTER, _SIZE), _INT),
     "dspark_step_benchmark_read": ((_POINTER, _LONG, _INT), None),
     "dspark_step_markov": ((_INT, ctypes.POINTER(Matrix), _LONG, _POINTER, ctypes.POINTER(MatmulArgs), _INT), _SIZE),

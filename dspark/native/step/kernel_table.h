@@ -7,7 +7,6 @@
 #include "encoder.h"
 #include "forward.h"
 #include "matmul/dequantize.h"
-#include "matmul/peak_benchmark.h"
 #include "matmul/row_major_matmul.h"
 #include "simd/simd.h"
 #include "single_ops.h"
@@ -20,7 +19,6 @@ const kernel_table KERNEL_TABLE_NAME = {
     .dequantize_column = dequantize_column,
     .row_major_matmul = run_row_major_matmul,
     .sum_experts = run_experts,
-    .benchmark_multiply = benchmark_multiply,
     .panel_columns = PANEL_COLUMNS,
     .dot_instruction = DOT_INSTRUCTION,
 };

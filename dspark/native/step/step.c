@@ -21,7 +21,7 @@ static int has_cpu_feature(const char *feature)
 #endif
 
 /* Raise this whenever an argument or a structure changes its meaning. step_library.py refuses another version. */
-#define INTERFACE 30
+#define INTERFACE 31
 
 /* The instruction sets, in the order of INSTRUCTIONS in step_library.py. */
 enum { PLAIN, AVX2, AVX_VNNI, AVX512, VNNI, DOTPROD, I8MM };
@@ -143,11 +143,4 @@ static void read_cache_lines(void *context, int thread_index, int thread_count)
 EXPORT void dspark_step_benchmark_read(void *memory, int64_t bytes, int threads)
 {
     dspark_threadpool_run(read_cache_lines, &(memory_region){memory, bytes}, threads);
-}
-
-/* Do `count` multiply-adds in registers. Benchmarks time this to find the arithmetic limit of a pass. */
-EXPORT void dspark_step_benchmark_multiply(int instruction_set, int64_t count, int in_floats, int threads)
-{
-    dspark_threadpool_run(kernel_tables[instruction_set]->benchmark_multiply, &(peak_benchmark){count, in_floats},
-                          threads);
 }

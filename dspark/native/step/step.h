@@ -303,14 +303,9 @@ typedef struct {
     int64_t rows, segment_count, tap_count, logit_count;
     const rank_group *group; /* NULL without tensor parallelism */
     const float *mtp_hidden; /* [rows, streams, hidden_size]: the hidden states that an MTP head continues from */
-    /* A benchmark of load balancing sets this. The last thread then runs at half speed, and all threads add here how
-     * long their work would have taken at full speed. */
-    int64_t *work_ns;
     const image_inputs *images;    /* NULL if all requests are text */
     const float *ngram_embeddings; /* [rows, ngrams.key.in_features] */
     float *streams;                /* optional output [logit_count, streams, hidden_size]: the last mixer's input */
-    /* If a benchmark sets this, the pass adds the size of the distinct experts that it reads in each layer. */
-    int64_t *expert_bytes;
     const tree_inputs *tree; /* NULL unless a drafter runs a token tree */
     /* Pipeline stages hand each other the residual stream, as [rows, streams, hidden_size]. An input replaces the
      * embedding, and an output replaces the LM head. Both are NULL for a whole model. See layers/pipeline_ends.h. */
@@ -416,12 +411,6 @@ typedef struct {
     int64_t scratch_bytes;
 } encoder_args;
 
-/* The arguments of the benchmark of peak arithmetic throughput. */
-typedef struct {
-    int64_t count;     /* the number of scalar multiply-adds */
-    int64_t in_floats; /* whether they are fp32 instead of int8 */
-} peak_benchmark;
-
 /* The instruction with which kernels multiply bytes. It decides the order and the sign of packed quants. */
 enum dot_instruction {
     DOT_PMADDUBSW, /* x86 without VNNI, which plain C imitates */
@@ -439,7 +428,6 @@ typedef struct {
     void (*dequantize_column)(const matrix *, int64_t column, float *out);
     void (*row_major_matmul)(const row_major_matmul_args *, const openmp_threads *);
     size_t (*sum_experts)(const expert_shard *, const moe_args *, const openmp_threads *);
-    void (*benchmark_multiply)(void *peak_benchmark, int thread_index, int thread_count);
     /* These tell matmul/pack.c which variant of the weight layouts the kernels read. */
     int panel_columns;
     enum dot_instruction dot_instruction;

@@ -302,25 +302,9 @@ INLINE int threads_for_experts(const thread_context *ctx, const matrix *weight)
                              weight->out_features / ctx->net->expert_count * weight->column_bytes * expert_reads);
 }
 
-INLINE int64_t matrix_bytes(const matrix *weight) { return weight->out_features * weight->column_bytes; }
-
-/* Return the size of the experts that at least one row has chosen. */
-static int64_t chosen_expert_bytes(const thread_context *ctx, const moe_weights *moe)
-{
-    const moe_routing *routing = &ctx->routing;
-    int64_t chosen = 0;
-    for (int64_t i = 0; i < routing->batch_count; i++)
-        if (!i || routing->batches[i].expert != routing->batches[i - 1].expert)
-            chosen++;
-    return chosen * (matrix_bytes(&moe->gate) + matrix_bytes(&moe->up) + matrix_bytes(&moe->down)) /
-           ctx->net->expert_count;
-}
-
 /* Compute the output of every choice, after `sort_choices_by_expert`. */
 static void run_routed_experts(thread_context *ctx, const moe_weights *moe)
 {
-    if (ctx->pass->expert_bytes)
-        *ctx->pass->expert_bytes += chosen_expert_bytes(ctx, moe);
     prepare_normed_input(ctx, (norm_request){moe->input_norm, ctx->pass->rows, .consumers = {&moe->gate, &moe->up}});
     run_stage(ctx, moe_gate_up, threads_for_experts(ctx, &moe->gate));
     run_stage(ctx, moe_down, threads_for_experts(ctx, &moe->down));

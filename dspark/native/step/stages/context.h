@@ -125,7 +125,6 @@ struct thread_context {
 
     int thread_index, thread_count; /* in the current stage, like ggml's ith and nth */
     int max_threads;                /* the most that any stage may use */
-    int64_t *throttled_since_ns;    /* NULL unless a benchmark slows this thread; see `throttle` */
 
     /* All threads share these buffers. */
     float *residual;         /* [rows, hidden_size]: the residual stream */

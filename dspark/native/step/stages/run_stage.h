@@ -13,7 +13,6 @@
 #include "../simd/prefetch.h"
 #include "../simd/simd.h"
 #include "../step.h"
-#include "../threads/spin_wait.h"
 #include "../threads/threadpool.h"
 #include "../threads/work_stealing.h"
 #include "context.h"
@@ -48,18 +47,10 @@ static void run_stage_on_thread(void *shared_context, int thread_index, int thre
     thread_context ctx = *(const thread_context *)shared_context;
     ctx.thread_index = thread_index;
     ctx.thread_count = thread_count;
-    /* Only the benchmark of load balancing sets `work_ns`. It runs the last thread at half speed (see `throttle`). */
-    const int64_t start_ns = ctx.pass->work_ns ? now_ns() : 0;
-    int64_t throttled_since_ns = start_ns;
-    ctx.throttled_since_ns = start_ns && thread_index == ctx.max_threads - 1 ? &throttled_since_ns : NULL;
     /* Prefetch the work queue that this thread will use in the next stage. Each stage has the next epoch. */
     prefetch_for_write(queue_word(&ctx.queues, thread_index, ctx.queues.epoch + 1), /*count=*/1, /*stride_bytes=*/0);
     alloc_thread_scratch(&ctx, ctx.thread_scratch + (size_t)thread_index * ctx.thread_scratch_bytes);
     ctx.stage(&ctx);
-    throttle(&ctx);
-    if (start_ns)
-        __atomic_fetch_add(ctx.pass->work_ns, (now_ns() - start_ns) / (ctx.throttled_since_ns ? 2 : 1),
-                           __ATOMIC_RELAXED);
 }
 
 /* Run `stage` on `thread_count` threads, and wait for all of them. */

@@ -13,7 +13,6 @@
 
 #include "../common.h"
 #include "../simd/simd.h"
-#include "../threads/spin_wait.h"
 #include "../threads/work_stealing.h"
 #include "context.h"
 
@@ -97,17 +96,6 @@ INLINE range queue_columns(const thread_context *ctx, const task_iterator *tasks
                    first_expert_task(ctx, owner + 1, tasks_per_batch) * tasks->task_width};
 }
 
-/* If a benchmark runs this thread at half speed, spin for as long as it has worked since the last call. */
-INLINE void throttle(const thread_context *ctx)
-{
-    if (!ctx->throttled_since_ns)
-        return;
-    /* This is now + the time worked, which is now - throttled_since_ns. The loop then restarts that clock. */
-    const int64_t until_ns = 2 * now_ns() - *ctx->throttled_since_ns;
-    while ((*ctx->throttled_since_ns = now_ns()) < until_ns)
-        ;
-}
-
 /* Fill `tasks->claimed` from this thread's queue, or else from another's. Return 0 if all queues are empty. */
 static int claim_next_tasks(const thread_context *ctx, task_iterator *tasks)
 {
@@ -140,7 +128,6 @@ static int claim_next_tasks(const thread_context *ctx, task_iterator *tasks)
 /* Advance to this thread's next task. Return 0 if none is left. */
 static int next_task(const thread_context *ctx, task_iterator *tasks)
 {
-    throttle(ctx);
     if (tasks->claimed.begin == tasks->claimed.end && !claim_next_tasks(ctx, tasks))
         return 0;
     /* The first chunk avoids the division, which would take as long as a whole task of a small matrix. */
