@@ -110,7 +110,7 @@ def uncopied_taps():
 
 
 @contextmanager
-def _worker(target, drafter):
+def running_worker(target, drafter):
     worker = LocalWorker([target, "--drafter", drafter, "--threads", "1"], restart=False, log=lambda line: None)
     worker.start()
     try:
@@ -121,7 +121,7 @@ def _worker(target, drafter):
 
 
 @contextmanager
-def _resident_pins():
+def resident_pins():
     """Mock pinned memory as torch allocates it: in powers of two, fully resident, and never freed."""
     pinned = []
 
@@ -133,7 +133,7 @@ def _resident_pins():
         yield pinned
 
 
-def _trim():
+def trim_heap():
     """Return freed memory to the system, or the plugin would reuse it without being counted."""
     gc.collect()
     if sys.platform == "linux":
@@ -197,21 +197,21 @@ def measure(window):
         folder = stack.enter_context(tempfile.TemporaryDirectory())
         stack.enter_context(mock.patch.dict(os.environ, {metrics_relay.DIRECTORY: folder}))
         target, drafter = write_pair(Path(folder), window)
-        address = stack.enter_context(_worker(target, drafter))
+        address = stack.enter_context(running_worker(target, drafter))
         stack.enter_context(mock_vllm())
         from dspark_vllm.speculator import RemoteSpeculator
 
         gpu = stack.enter_context(FakeCuda(is_integrated=True))
-        stack.enter_context(_resident_pins())
+        stack.enter_context(resident_pins())
         stack.enter_context(uncopied_taps())
-        _trim()
+        trim_heap()
         empty_bytes = private_bytes()
         states = SimpleNamespace(req_id_to_index={"0": 0, "1": 1})
         speculator = RemoteSpeculator(vllm_config(target, drafter, address), torch.device("cuda"), states)
         stack.callback(speculator.shutdown)
         engine = Engine(speculator, gpu)
         engine.propose(SimpleNamespace(num_reqs=SLOTS), dummy_run=True)
-        _trim()
+        trim_heap()
         started_bytes = private_bytes()
         speculator.init_cudagraph_manager(None)
         random = np.random.default_rng(0)

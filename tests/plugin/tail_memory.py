@@ -6,25 +6,18 @@ The figure is how far the private resident memory of this process grows, with a 
 process. That worker's drafter has the taps and the window of V4.1's, and is small otherwise.
 """
 
-import gc
 import json
-import math
 import sys
 import tempfile
 import time
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack
 from pathlib import Path
-from unittest import mock
 
 import numpy as np
-import psutil
 import torch
 
-from dspark import system
-from dspark.app.serving.local_worker import LocalWorker
 from dspark.errors import UserError
-from dspark.models.engines.on_torch.staging import DeviceStaging
 from dspark.models.families import from_hf
 from dspark.models.shapes import EMBED
 from dspark.random_models import tiny_pair
@@ -38,6 +31,7 @@ from dspark_vllm.proposer import Proposer
 from dspark_vllm.tap_plan import plan_taps
 from tests.lab.fake_cuda import FakeCuda
 from tests.lab.fake_vllm import input_batch, request_data
+from tests.plugin.long_prompts import private_bytes, resident_pins, running_worker, trim_heap
 from tests.support.full_size_v4 import FLASH_V41
 
 TIMEOUT_S = 120
@@ -57,16 +51,16 @@ def measure(requests: int, tokens: int) -> dict[str, float]:
     torch.set_num_threads(1)
     with ExitStack() as stack:
         name, checkpoint = _write_pair(Path(stack.enter_context(tempfile.TemporaryDirectory())))
-        address = stack.enter_context(_worker(name, checkpoint))
+        address = stack.enter_context(running_worker(name, checkpoint))
         target = open_outline(name)
         drafter = resolve(SpeculativeConfig(model=checkpoint), name, target.config)
         assert drafter is not None
         gpu = stack.enter_context(FakeCuda())
-        pinned = stack.enter_context(_resident_pins())
+        pinned = stack.enter_context(resident_pins())
         row = torch.ones(1, WIDTH, dtype=torch.bfloat16, device="cuda")
         taps = [row.expand(CHUNK, -1)] * len(drafter.config.target_layer_ids)
-        _trim()
-        before = peak_bytes = _private_bytes()
+        trim_heap()
+        before = peak_bytes = private_bytes()
         plan = plan_taps(drafter.config, SLOTS, WINDOW, None)
         sizes = {"slots": SLOTS, "deadline_ms": 60_000, "tap_memory_gib": plan.gib, "cache_taps": plan.caches}
         client = stack.enter_context(connect(target, drafter, [address], **sizes))  # type: ignore[arg-type]
@@ -80,7 +74,7 @@ def measure(requests: int, tokens: int) -> dict[str, float]:
         stack.enter_context(proposer.drafter.heartbeats(lambda workers: None))
         client.link.wait_up(TIMEOUT_S)
         for _ in _steps(proposer, taps, requests, tokens):
-            peak_bytes = max(peak_bytes, _private_bytes())
+            peak_bytes = max(peak_bytes, private_bytes())
         assert client.taps is not None
         held = client.taps.store.held_bytes
         downloaded = gpu.counts.bytes_down
@@ -136,43 +130,6 @@ def _write_pair(folder: Path) -> tuple[str, str]:
     windows = {"layer_types": ["sliding_attention"] * config.layers, "sliding_window": WINDOW}
     file.write_text(json.dumps(json.loads(file.read_text()) | windows))
     return str(target), str(file.parent)
-
-
-@contextmanager
-def _worker(target: str, drafter: str) -> Iterator[str]:
-    worker = LocalWorker([target, "--drafter", drafter, "--threads", "1"], restart=False, log=lambda line: None)
-    worker.start()
-    try:
-        worker.wait_ready(TIMEOUT_S)
-        yield worker.endpoint
-    finally:
-        worker.stop()
-
-
-@contextmanager
-def _resident_pins() -> Iterator[list[torch.Tensor]]:
-    """Mock pinned memory as torch allocates it: in powers of two, fully resident, and never freed."""
-    pinned: list[torch.Tensor] = []
-
-    def pin(_: DeviceStaging, size: int) -> torch.Tensor:
-        pinned.append(torch.ones(size and 1 << math.ceil(math.log2(size)), dtype=torch.uint8, pin_memory=True))
-        return pinned[-1][:size]
-
-    with mock.patch.object(DeviceStaging, "_host", pin):
-        yield pinned
-
-
-def _trim() -> None:
-    """Return freed memory to the system, or the plugin would reuse it without being counted."""
-    gc.collect()
-    if sys.platform == "linux":
-        system.trim_heap()
-
-
-def _private_bytes() -> int:
-    """Return the resident memory without file-backed pages, which hold the code of libraries."""
-    memory = psutil.Process().memory_info()
-    return int(memory.rss - getattr(memory, "shared", 0))
 
 
 if __name__ == "__main__":
