@@ -65,11 +65,11 @@ def test_the_most_valuable_work_comes_first_and_a_failure_costs_no_other(run, tm
     outcome, functions = run("--llama-server", sys.executable, failing="run_tests")
     assert functions == [
         *("run_tests", "run_doctor", "download", "check_server", "prepare"),
-        *["time_dspark"] * 3,
+        *["time_dspark"] * 4,
         *("profile_jobs", "time_llama", "time_llama", "time_chats"),
     ]
     assert outcome.exit_code == 1
-    assert "In all: 10 passed, 1 FAILED." in (tmp_path / "out/report.md").read_text("utf-8")
+    assert "In all: 11 passed, 1 FAILED." in (tmp_path / "out/report.md").read_text("utf-8")
 
 
 def test_chosen_jobs_start_only_their_servers_and_replace_earlier_results(run, tmp_path):
@@ -144,4 +144,5 @@ def test_the_whole_command_passes_on_the_mock(tmp_path, engine):
     options = ["--device", "cuda", "--engine", engine, "--trial", "--job", "timings", "--job", "profile"]
     subprocess.run([sys.executable, "-m", "tests.lab.fake_cuda", "bench", "jobs", tmp_path, *options], check=True)
     assert "speed with a useless drafter" in (tmp_path / "timings.md").read_text("utf-8")
-    assert "In all: 5 passed." in (tmp_path / "report.md").read_text("utf-8")
+    assert "what a worker over loopback adds" in (tmp_path / "timings.md").read_text("utf-8")
+    assert "In all: 6 passed." in (tmp_path / "report.md").read_text("utf-8")

@@ -19,7 +19,12 @@ class Drafting(StrEnum):
 
     FIXED = "at a fixed depth"
     NONE = "without a drafter"
+    WORKER = "with a worker on the same GPU"
     ADAPTIVE = "at an adaptive depth"
+
+    @property
+    def has_fixed_depth(self) -> bool:
+        return self in (Drafting.FIXED, Drafting.WORKER)
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,8 +66,11 @@ SAMPLED_STEP = GpuJob("sampled-step", "a sampled step without drafts", Drafting.
 USELESS_DRAFTER = replace(
     SAMPLED_STEP, name="useless-drafter", title="the same with a useless drafter", drafting=Drafting.ADAPTIVE
 )
+LOCAL_ROUND = GpuJob("round-1", "a sampled round, 1 stream", Drafting.FIXED, 1, temperature=1)
+WORKER_ROUND = replace(LOCAL_ROUND, name="worker-round", title="the same with a worker", drafting=Drafting.WORKER)
 JOBS = (
-    GpuJob("round-1", "a sampled round, 1 stream", Drafting.FIXED, 1, temperature=1),
+    LOCAL_ROUND,
+    WORKER_ROUND,
     GpuJob("round-8", "a sampled round, 8 streams", Drafting.FIXED, 8, temperature=1),
     GpuJob("round-32", "a sampled round, 32 streams", Drafting.FIXED, 32, temperature=1),
     GpuJob("step", "a greedy step without drafts", Drafting.NONE),

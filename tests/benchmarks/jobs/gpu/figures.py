@@ -4,7 +4,7 @@ import msgspec
 
 from dspark.process.files import shared_files
 from dspark.process.output import tables
-from tests.benchmarks.jobs.gpu.catalogue import JOBS, SAMPLED_STEP, USELESS_DRAFTER
+from tests.benchmarks.jobs.gpu.catalogue import JOBS, LOCAL_ROUND, SAMPLED_STEP, USELESS_DRAFTER, WORKER_ROUND
 from tests.benchmarks.jobs.gpu.setting import FIGURES, TABLE, GpuSetting
 
 OWN = "dspark"
@@ -70,6 +70,9 @@ def as_page(figures: Figures) -> str:
     useless, baseline = (figures.timings.get(job.name, {}).get(OWN) for job in (USELESS_DRAFTER, SAMPLED_STEP))
     if useless and baseline:
         lines.append(f"- speed with a useless drafter, over none: {useless.tokens_s / baseline.tokens_s:.3f}")
+    remote, local = (figures.timings.get(job.name, {}).get(OWN) for job in (WORKER_ROUND, LOCAL_ROUND))
+    if remote and local:
+        lines.append(f"- what a worker over loopback adds to a round: {remote.ms - local.ms:.2f} ms")
     for server, start_s in figures.starts_s.items():
         lines.append(f"- from the command to the first token, {server}: {start_s:.1f} s")
     return "\n".join([tables.as_markdown(rows), "", *lines, ""])

@@ -14,7 +14,7 @@ from dspark.random_models import random_gguf, tiny_vocabulary
 from dspark.random_models.gguf_writer import stored_bytes
 from dspark.random_models.published_sizes import NGRAM_TABLE, PublishedModelSizes
 from tests.benchmarks.jobs.gpu import figures
-from tests.benchmarks.jobs.gpu.catalogue import Drafting, GpuJob
+from tests.benchmarks.jobs.gpu.catalogue import GpuJob
 from tests.benchmarks.jobs.gpu.setting import DEFAULT_SIZES, Fields, GpuSetting
 
 _MIX = "BF16"
@@ -65,7 +65,7 @@ def count_read_bytes(job: GpuJob, setting: GpuSetting) -> int:
     Tokens are taken to choose their experts independently.
     """
     target, drafter = choose_sizes(setting)
-    is_round = job.drafting is Drafting.FIXED
+    is_round = job.drafting.has_fixed_depth
     rows = job.streams * (1 + drafter.block_size if is_round else 1)
     context_tokens = job.prompt_tokens + job.answer_tokens // 2
     read_bytes = _count_target_weight_bytes(target, rows) + job.streams * _count_cache_bytes(target, context_tokens)

@@ -17,7 +17,7 @@ from dspark.bench.options import progress
 from dspark.errors import UserError
 from dspark.process.children.signals import exit_on_signals
 from dspark.random_models.random_gguf import published_sizes_of
-from tests.benchmarks.jobs.gpu.catalogue import JOBS, SAMPLED_STEP, USELESS_DRAFTER, Drafting
+from tests.benchmarks.jobs.gpu.catalogue import JOBS, LOCAL_ROUND, SAMPLED_STEP, USELESS_DRAFTER, WORKER_ROUND, Drafting
 from tests.benchmarks.jobs.gpu.setting import PAGE, RESULT_FILES, TABLE, GpuSetting
 from tests.benchmarks.llama_servers import LLAMA, find_program
 
@@ -33,8 +33,9 @@ def choose_jobs(names: Sequence[str]) -> set[str]:
     chosen = set(names or ALL_JOBS)
     if "timings" in chosen:
         chosen.update(TIMED_JOBS)
-    if USELESS_DRAFTER.name in chosen:
-        chosen.add(SAMPLED_STEP.name)  # its baseline
+    for job, baseline in ((USELESS_DRAFTER, SAMPLED_STEP), (WORKER_ROUND, LOCAL_ROUND)):
+        if job.name in chosen:
+            chosen.add(baseline.name)
     return chosen
 
 

@@ -7,12 +7,14 @@ holds neither a prefill nor a smaller batch.
 import json
 import os
 import time
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager
 from copy import replace
 from itertools import accumulate
 from statistics import mean, median
 
 from dspark.app.doctor.checks import MismatchError
+from dspark.app.serving.local_worker import START_TIMEOUT_S, LocalWorker
 from dspark.bench import served_drafts
 from dspark.bench.peer_servers import NO_DRAFTS, ComparedCapacity, RunningBenchServer
 from dspark.bench.streamed_completions import TimedCompletion, call
@@ -51,10 +53,15 @@ def time_dspark(fields: Fields, names: list[str]) -> str:
     arguments = [*find_capacity(jobs).arguments(str(setting.target)), "--dtype", "bf16"]
     arguments += ["--engine", setting.engine, "--device", setting.device]
     arguments += ["--speculative-config", choose_speculative_config(setting, drafting)]
-    if drafting is Drafting.FIXED:
+    if drafting.has_fixed_depth:
         arguments += ["--fixed-depth", "--no-prompt-lookup", "--draft-deadline-ms", str(DRAFT_DEADLINE_MS)]
     began_s = time.perf_counter()
-    with served_drafts.serve([*arguments, *setting.serve_arguments], setting.log, is_verbose=True) as url:
+    with ExitStack() as stack:
+        if drafting is Drafting.WORKER:
+            # It starts first, because the server takes most of the GPU's memory.
+            arguments += ["--workers", "0", "--worker", stack.enter_context(_run_worker(setting))]
+        arguments += setting.serve_arguments
+        url = stack.enter_context(served_drafts.serve(arguments, setting.log, is_verbose=True))
         server = RunningBenchServer(OWN, url)
         _ask(server, replace(jobs[0], streams=1, prompt_tokens=8, answer_tokens=1), repetition=0)
         start_s = time.perf_counter() - began_s
@@ -66,6 +73,19 @@ def time_dspark(fields: Fields, names: list[str]) -> str:
     if drafting is not Drafting.NONE and facts["worker"] != "up":
         raise MismatchError(f"the server has lost its drafter: {facts.get('worker_error', 'see its output')}")
     return f"with the kernels {facts.get('kernels')}, the first token comes after {start_s:.0f} s; {summary}"
+
+
+@contextmanager
+def _run_worker(setting: GpuSetting) -> Iterator[str]:
+    """Run a worker on the GPU during the block, and provide its address on loopback."""
+    arguments = [str(setting.target), "--drafter", str(setting.drafter), "--device", setting.device, "--dtype", "bf16"]
+    worker = LocalWorker(arguments, restart=False, log=setting.log, scheme="plain+tcp")
+    worker.start()
+    try:
+        worker.wait_ready(START_TIMEOUT_S)
+        yield worker.endpoint
+    finally:
+        worker.stop()
 
 
 def time_llama(fields: Fields, names: list[str], program: str) -> str:
@@ -127,7 +147,7 @@ def _time_decoding(server: RunningBenchServer, job: GpuJob, setting: GpuSetting)
     client_cores = (time.thread_time() - began_cpu_s) / (time.perf_counter() - began_s)
     steps = sum(map(_count_steps, answers))
     drafts_per_step = sum(answer.speculation.get("verified", 0) for answer in answers) / steps
-    if job.drafting is Drafting.FIXED and not drafts_per_step:
+    if job.drafting.has_fixed_depth and not drafts_per_step:
         raise UserError("the server has verified no drafts")
     # A trial's answers are so short that one may end before the other begins.
     step_s = measure_step_s(answers[:1] if setting.is_trial else answers)
