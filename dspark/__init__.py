@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 from dspark.process.installation import addons
 
-__version__ = "0.10.1.dev0"
+__version__ = "0.11.0"
 __all__ = [
     "LLM",
     "CompletionOutput",
