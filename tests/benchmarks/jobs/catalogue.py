@@ -1,7 +1,7 @@
 """The jobs, with the most important first. Neighbours with the same model and capacity share servers.
 
 A job with several peers lets them race in its first repetitions. `../RESULTS.md` says which settings have lost before.
-All jobs take about 40 minutes on two cores with AVX2.
+All jobs take about two hours on two slow cores with AVX2.
 """
 
 from collections.abc import Sequence
@@ -106,7 +106,6 @@ JOBS: Sequence[Job | QualityJob] = (
     _on_two_machines("stage-chat", "a chat", _MEDIUM, _GREEDY, runs=2, layout=_STAGE),
     _on_two_machines("stage-prefill", "prefill of 1,024 tokens", _MEDIUM, Prefill(1024), layout=_STAGE),
     _on_two_machines("rank-chat", "a chat", _MEDIUM, _GREEDY, runs=2, layout=_RANK),
-    _on_two_machines("rank-prefill", "prefill of 1,024 tokens", _MEDIUM, Prefill(1024), layout=_RANK),
     Job("replica", "16 streams", _SMALL, _SIXTEEN_STREAMS, layout=_REPLICA, capacity=_MANY_SLOTS),
     # ik_llama.cpp writes nonsense with this model.
     _chat("moe", "greedy chat, MoE", _MOE, _GREEDY, (TUNED_LLAMA,), runs=2),
