@@ -301,12 +301,12 @@ typedef struct {
     void *scratch;
     int64_t scratch_bytes;
     int64_t rows, segment_count, tap_count, logit_count;
-    const rank_group *group; /* NULL without tensor parallelism */
-    const float *mtp_hidden; /* [rows, streams, hidden_size]: the hidden states that an MTP head continues from */
+    const rank_group *group;       /* NULL without tensor parallelism */
+    const float *mtp_hidden;       /* [rows, streams, hidden_size]: the hidden states that an MTP head continues from */
     const image_inputs *images;    /* NULL if all requests are text */
     const float *ngram_embeddings; /* [rows, ngrams.key.in_features] */
     float *streams;                /* optional output [logit_count, streams, hidden_size]: the last mixer's input */
-    const tree_inputs *tree; /* NULL unless a drafter runs a token tree */
+    const tree_inputs *tree;       /* NULL unless a drafter runs a token tree */
     /* Pipeline stages hand each other the residual stream, as [rows, streams, hidden_size]. An input replaces the
      * embedding, and an output replaces the LM head. Both are NULL for a whole model. See layers/pipeline_ends.h. */
     const float *residual_input;
