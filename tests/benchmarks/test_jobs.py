@@ -160,7 +160,7 @@ def test_the_pages_get_the_figures_and_keep_their_other_text(run, tmp_path):
     assert "| greedy chat | 360M | 64.0 | 32.0 | fast peer | 2.00 ± 0.00 | 1.50 ± 0.00 | 100, 200 |" in page.read_text(
         "utf-8"
     )
-    assert "A chat is 2.0 times as fast" in readme.read_text("utf-8")
+    assert "A short chat is 2.0 times as fast" in readme.read_text("utf-8")
     assert "greedy chat, 360M" in (tmp_path / "jobs.svg").read_text("utf-8")
 
 
@@ -168,6 +168,34 @@ def test_a_page_without_parts_is_refused_before_anything_is_measured(tmp_path):
     (tmp_path / "page.md").write_text("No comments here.", "utf-8")
     words = ["bench", "jobs", tmp_path / "jobs.json", "--models", tmp_path, "--page", tmp_path / "page.md"]
     assert "must mark its parts" in str(CliRunner().invoke(app, [*map(str, words)]).exception)
+
+
+@pytest.mark.parametrize("lost_mark", [0, 1, -2, -1])
+def test_a_page_with_an_unpaired_mark_is_refused(tmp_path, lost_mark):
+    """A part would otherwise reach to the next part's end, and swallow the text between them."""
+    text = PAGE.read_text("utf-8")
+    mark = list(re.finditer("<!-- .*dspark bench jobs.* -->", text))[lost_mark]
+    (tmp_path / "page.md").write_text(text[: mark.start()] + text[mark.end() :], "utf-8")
+    with pytest.raises(UserError, match="must mark its parts"):
+        pages.check_page(tmp_path / "page.md")
+
+
+def test_a_result_that_lacks_a_job_is_not_published():
+    results = read_results(ROOT / "docs/images/jobs.json")
+    del results["moe"]
+    with pytest.raises(UserError, match="lacks moe"):
+        pages.fill_page(PAGE, results, ROOT / "docs/images/jobs.svg")
+
+
+@pytest.mark.parametrize(
+    ("right", "wrong"),
+    [('"baseline": "', '"baseline": "no '), ('"dspark": {', '"x": {'), ('"seconds": [', '"seconds": [1, ')],
+)
+def test_a_result_that_contradicts_itself_is_refused(tmp_path, right, wrong):
+    text = (ROOT / "docs/images/jobs.json").read_text("utf-8")
+    (tmp_path / "jobs.json").write_text(text.replace(right, wrong, 1), "utf-8")
+    with pytest.raises(UserError, match="is no result of"):
+        read_results(tmp_path / "jobs.json")
 
 
 @pytest.mark.parametrize("page", [PAGE, README], ids=lambda page: page.name)

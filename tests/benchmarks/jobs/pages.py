@@ -1,7 +1,6 @@
 """Writes a stored result into the pages of the manual.
 
 A page marks each generated *part* with `<!-- dspark bench jobs: NAME -->` and `<!-- end of dspark bench jobs -->`.
-A part whose jobs have not been measured stays empty.
 """
 
 import re
@@ -12,13 +11,14 @@ from pathlib import Path
 
 from dspark.errors import UserError
 from dspark.process.output import tables
-from tests.benchmarks.jobs import report
+from tests.benchmarks.jobs import catalogue, report
 from tests.benchmarks.jobs.measuring import REPETITIONS
 from tests.benchmarks.jobs.results import Results
 
 _PART = re.compile(
     r"(?P<start><!-- dspark bench jobs: (?P<name>\S+) -->\n).*?(?=<!-- end of dspark bench jobs -->)", re.DOTALL
 )
+_MARK = re.compile(r"<!-- (?:end of )?dspark bench jobs\b")
 _BENCHMARKS_PAGE = Path(__file__).parents[3] / "docs/reference/benchmarks.md"
 
 
@@ -34,7 +34,7 @@ class _Parts:
         return file.resolve().relative_to(self.page.resolve().parent, walk_up=True).as_posix()
 
     def method(self) -> list[str]:
-        return [f"**{report.describe_run(self.results)}**"] if self.results else []
+        return [f"**{report.describe_run(self.results)}**"]
 
     def peers(self) -> list[str]:
         notes = [f"- {job.note}" for job, _ in report.select_timed(self.results, on_two_machines=False) if job.note]
@@ -58,7 +58,7 @@ class _Parts:
             "ONNX Runtime for embeddings."
         ]
         if chats := speedups["chat"]:
-            lines.append(f"A chat is {_format_range(chats)} times as fast as on the fastest peer.")
+            lines.append(f"A short chat is {_format_range(chats)} times as fast as on the fastest peer.")
         if served := speedups["served"]:
             lines.append(f"Other served work is {_format_range(served)} times as fast.")
         if starts := speedups["start"]:
@@ -107,9 +107,10 @@ def _format_range(ratios: list[float]) -> str:
 
 
 def check_page(page: Path) -> None:
-    """Raise UserError unless the page has parts, and all of them are known."""
-    names = {part["name"] for part in _PART.finditer(page.read_text("utf-8"))}
-    if not names or names - _MAKERS.keys():
+    """Raise UserError unless the page has parts, all of them are known, and each has both of its marks."""
+    text = page.read_text("utf-8")
+    names = [part["name"] for part in _PART.finditer(text)]
+    if not names or set(names) - _MAKERS.keys() or len(_MARK.findall(text)) != 2 * len(names):
         raise UserError(f"{page} must mark its parts as {_BENCHMARKS_PAGE} does, with the names {', '.join(_MAKERS)}")
 
 
@@ -120,6 +121,8 @@ def fill_page(page: Path, results: Results, picture: Path) -> str:
         raise UserError("the result is a trial's: measure without --trial first")
     if len({result.method for result in results.values()}) > 1:
         raise UserError("the result mixes commits or machines: measure without --job, which repeats the outdated jobs")
+    if missing := [job.name for job in catalogue.JOBS if job.name not in results]:
+        raise UserError(f"the result lacks {', '.join(missing)}, so no page is written: measure those jobs first")
     parts = _Parts(page, results, picture)
 
     def fill(part: re.Match[str]) -> str:

@@ -18,6 +18,10 @@ class ArmResult(msgspec.Struct, frozen=True):
     counted_tokens: list[float]
     peak_mib: int
 
+    def __post_init__(self) -> None:
+        if not self.seconds or len(self.seconds) != len(self.counted_tokens):
+            raise ValueError("an arm needs seconds and tokens for each repetition")
+
     @property
     def work_and_seconds(self) -> list[tuple[float, float]]:
         """Return each repetition's tokens with its seconds. A job that counts no tokens has one unit of work."""
@@ -32,6 +36,10 @@ class JobResult(msgspec.Struct, frozen=True, tag="timed"):
     method: str
     other_programs_cores: float
     is_trial: bool
+
+    def __post_init__(self) -> None:
+        if not self.arms.keys() >= {OWN, self.baseline}:
+            raise ValueError(f"the arms must include {OWN} and {self.baseline}")
 
     def speedup(self, over: str) -> tuple[float, float | None]:
         """Return how many times as fast dspark was as another arm, with the standard error if it was repeated."""
