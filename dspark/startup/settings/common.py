@@ -195,8 +195,8 @@ Dtype = Annotated[
         "--dtype",
         callback=_check_dtype,
         help="How to compute. On a CPU, 'packed' uses the weights as the file stores them, and 'packed16' adds "
-        "finer activations, which give nearly the logits of fp32 and are up to a third slower. 'fp32' and "
-        "'bf16' convert the weights. 'auto' takes the fastest.",
+        "finer activations, which give nearly the logits of fp32 and are slower, most of all in large batches. "
+        "'fp32' and 'bf16' convert the weights. 'auto' takes the fastest.",
     ),
 ]
 AllowZeroWeights = Annotated[

@@ -54,7 +54,7 @@ class ParallelismOptions:
         Option(
             min=1,
             help="How many pipeline stages divide the model's layers, on CPUs. They speed up prompts and many streams, "
-            "but not one chat. Each is a rank, to which the options for nodes and deadlines apply.",
+            "but hardly one chat. Each is a rank, to which the options for nodes and deadlines apply.",
         ),
     ] = 1
     nnodes: Annotated[
